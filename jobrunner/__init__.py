@@ -44,22 +44,30 @@ if TYPE_CHECKING:
         Unknown,
         UnknownJob,
     )
+    from jobrunner.formats.csv import Csv
+    from jobrunner.formats.fixed import Records
+    from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
+    from jobrunner.formats.jsonl import JsonLines
+    from jobrunner.formats.outputs import OutputFormat, RecordWriter
+    from jobrunner.formats.parquet import Parquet
+    from jobrunner.formats.sequence import SequenceFile
+    from jobrunner.formats.text import Text
     from jobrunner.functions.context import counter, param, task
     from jobrunner.functions.decorators import batch, whole_split
     from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
     from jobrunner.functions.total_order import TotalOrder
-    from jobrunner.spec.formats import Csv, JsonLines, Parquet, Records, SequenceFile, Text
     from jobrunner.words import count_words, split_words
 
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
-    "AsyncClient", "AsyncLock", "Client", "Collect", "Compacted", "CorruptData", "Count", "Csv", "Distinct", "Each",
-    "Fatal", "First", "Input", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock",
-    "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Output", "OutputBusy", "Parquet", "Records",
-    "Refused", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable",
-    "Unknown", "UnknownJob", "batch", "count_words", "counter", "open_output", "param", "split_words", "task",
-    "whole_split",
+    "AsyncClient", "AsyncLock", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count", "Csv",
+    "Distinct", "Each", "Fatal", "FileInputFormat", "First", "Input", "InputFormat", "InputSplit", "Job", "JobHandle",
+    "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max",
+    "Mean", "Min", "Output", "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader", "RecordWriter",
+    "Records", "Refused", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder",
+    "Unavailable", "Unknown", "UnknownJob", "batch", "count_words", "counter", "open_output", "param", "split_words",
+    "task", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -79,7 +87,16 @@ _HOMES = {
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Sum", "TopK",
     ),
     "jobrunner.functions.total_order": ("TotalOrder",),
-    "jobrunner.spec.formats": ("Csv", "JsonLines", "Parquet", "Records", "SequenceFile", "Text"),
+    "jobrunner.formats.csv": ("Csv",),
+    "jobrunner.formats.fixed": ("Records",),
+    "jobrunner.formats.inputs": (
+        "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
+    ),
+    "jobrunner.formats.jsonl": ("JsonLines",),
+    "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter"),
+    "jobrunner.formats.parquet": ("Parquet",),
+    "jobrunner.formats.sequence": ("SequenceFile",),
+    "jobrunner.formats.text": ("Text",),
     "jobrunner.functions.context": ("counter", "param", "task"),
     "jobrunner.words": ("count_words", "split_words"),
 }  # fmt: skip

@@ -121,4 +121,7 @@ class RecordPosition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The location of the start of a record."""
 
     url: str
-    offset: int  # Bytes from the start of the file.
+    offset: int  # Bytes from the start of the file, or -1 if the input format does not report positions.
+
+    def __str__(self) -> str:
+        return self.url if self.offset < 0 else f"{self.url} at byte {self.offset}"

@@ -11,11 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import msgspec
 
 from jobrunner.errors import SpecError
+from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import input_format, output_format
+from jobrunner.formats.text import Text
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
-from jobrunner.spec.formats import InputFormat, OutputFormat, Text, input_format, output_format
 from jobrunner.words import WordCounter
 
 if TYPE_CHECKING:
@@ -136,9 +139,6 @@ class Step:
                 raise SpecError(f"combine: found {self.combine} with sort_values, allowed: a function")
 
 
-InputFormatName = Literal["text", "csv", "jsonl", "parquet", "sequence"]
-
-
 @dataclass(frozen=True, slots=True)
 class Input:
     """A fixed job input with its own format and map function, such as `Input("users.csv", Csv(), map=users)`.
@@ -149,7 +149,7 @@ class Input:
     """
 
     urls: Urls
-    format: InputFormat | InputFormatName = "text"
+    format: InputFormat | str = "text"
     map: Callable[..., Any] | None = None
 
 
@@ -172,8 +172,8 @@ class JobDefinition:
     name: str = ""
     partition: Callable[..., int] | TotalOrder | None = None
     sort_values: bool = False
-    input_format: InputFormat | InputFormatName = "text"
-    output_format: OutputFormat | Literal["text", "lines", "csv", "jsonl", "parquet", "arrow"] = "text"
+    input_format: InputFormat | str = "text"
+    output_format: OutputFormat | str = "text"
     steps: Sequence[Step] = ()
     inputs: Sequence[Input] = ()
     files: Sequence[str | PathLike[str]] = ()
@@ -205,7 +205,7 @@ class JobDefinition:
         for source in self.sources:
             if not self._graph:
                 replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
-            if takes_blocks(source.map) and not isinstance(source.format, Text):
+            if takes_blocks(source.map) and type(source.format) is not Text:
                 name = type(source.map).__name__
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
         if isinstance(self.first.partition, TotalOrder) and not self.has_uniform_inputs:
@@ -239,7 +239,9 @@ class JobDefinition:
         first, *others = self.sources
         if others and self._graph:  # Each input belongs to a different stage.
             return False
-        return all(other.format == first.format and other.map is first.map for other in others)
+        given = [source.format for source in self.inputs]  # Each use of a name creates a new format object.
+        is_same = all(other.format == first.format for other in others) or given.count(given[0]) == len(given)
+        return is_same and all(other.map is first.map for other in others)
 
     @property
     def chain(self) -> tuple[Step, ...]:

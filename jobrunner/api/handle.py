@@ -282,7 +282,7 @@ def _explain(error: TaskError, status: JobStatus, cluster: str) -> None:
     if reason is None:
         return
     if reason.input is not None:
-        error.add_note(f"it read {_record_at(reason.input)}{reason.input.url} at byte {reason.input.offset}")
+        error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
     if reason.attempt is not None and ran_user_code(status, reason.attempt):
         error.add_note(f"to run it again here: jobrunner replay {reason.attempt} {cluster}")
     if reason.traceback:
@@ -299,7 +299,7 @@ def ran_user_code(status: JobStatus, attempt: str) -> bool:
 
 def _record_at(position: RecordPosition) -> str:
     """Format the record at `position` for an error message, as "'a,b' of ". Return "" unless it is printable text."""
-    if compression_of(position.url):
+    if position.offset < 0 or compression_of(position.url):
         return ""
     try:
         with open_input(position.url) as file:

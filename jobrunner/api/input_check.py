@@ -1,18 +1,17 @@
 """Validation of input files and directories before a job starts.
 
-Files are checked by their first bytes. Non-text files are rejected by name, and files that must be read sequentially,
-such as compressed ones, are marked unsplittable. Every file large enough to be split is checked, plus a sample of the
-others; tasks apply the same checks to the rest. Directories are checked for being a complete data set.
+Each input format validates its own files. Directories are checked here, for being a complete data set.
 """
 
+import contextlib
 import fnmatch
 import logging
 import os
 import re
+import traceback
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -21,125 +20,60 @@ from jobrunner.checksum import crc32
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.errors import CorruptData, SpecError, TaskError
-from jobrunner.formats.sniff import HEAD_BYTES, Content, recognise  # The functions that tasks use, too.
+from jobrunner.errors import CorruptData, JobrunnerError, SpecError
+from jobrunner.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
+from jobrunner.formats.registry import is_built_in
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_head, stat_input
+from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, stat_input
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
-from jobrunner.storage.urls import compression_of, is_local, shown_url
-
-if TYPE_CHECKING:
-    from jobrunner.spec.formats import Csv
-    from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.urls import is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
-_SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to check.
-_HEADER_BYTES = 4_096  # Enough for a SequenceFile header, including its class names.
-_THREADS = 16
-_SHOWN = 5
-_ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
-_LARGE = 4  # Warn about unsplittable files larger than this many splits.
+_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
-def check_text_files(files: "Sequence[InputFile]", *, split_bytes: int, encoding: str) -> frozenset[int]:
-    """Check line-oriented files and return the indices of the unsplittable ones.
+def check_files(files: Sequence[InputFile], formats: Sequence[InputFormat], context: ReadContext) -> frozenset[int]:
+    """Reject files that do not match the format of their source, and return the indices of unsplittable files.
 
-    Raises SpecError naming any non-text files.
+    Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
     """
-    refused = [f"{shown_url(file.url)} is an archive: unpack it" for file in files if _is_archive(file.url)]
-    whole = set()
-    for number, content in _contents(files, split_bytes, encoding):
-        if content.foreign:
-            refused.append(f"{shown_url(files[number].url)} is {content.foreign}")
-        if content.whole or files[number].bytes == UNSIZED:
-            whole.add(number)
-    _refuse(refused, "lines of text, which may be compressed, one file each")
-    largest = max((files[number] for number in whole), key=lambda file: file.bytes, default=None)
-    if largest and largest.bytes > _LARGE * split_bytes:
-        text = "input %s is not splittable, so a single map task reads all %d MiB"
-        logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
+    # Without range requests, each split would download the whole file.
+    whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
+    for source, format in enumerate(formats):
+        numbers = [number for number, file in enumerate(files) if file.source == source]
+        if isinstance(format, FileInputFormat):
+            with _errors_of(format):
+                whole.update(numbers[at] for at in format.check_files([files[number] for number in numbers], context))
+        else:
+            whole.update(numbers)
     return frozenset(whole)
 
 
-def check_binary_files(files: "Sequence[InputFile]") -> None:
-    """Raise SpecError if files of a binary format, such as Parquet, are compressed or of unknown size."""
-    packed = [file for file in files if compression_of(file.url) or _is_archive(file.url)]
-    refused = [f"{shown_url(file.url)} is compressed: unpack it" for file in packed]
-    refused += [f"{shown_url(file.url)} has an unknown size: copy it" for file in files if file.bytes == UNSIZED]
-    _refuse(refused, "files that are not compressed")
+def list_splits(format: InputFormat, urls: Sequence[str], source: int, context: ReadContext) -> list[InputFile]:
+    """Return the splits of an input that does not consist of files, as the plan stores them. Raises SpecError."""
+    with _errors_of(format):
+        splits = list(format.splits(urls, context))
+    for split in splits:
+        if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
+            found = f"{type(format).__name__}.splits() returned {split!r:.200}"
+            raise SpecError(f"input_format: {found}, allowed: InputSplit(name: str, data: bytes)")
+    return [InputFile(shown_url(split.name), UNSIZED, -1, source=source, split=split.data) for split in splits]
 
 
-def check_sequence_files(files: "Sequence[InputFile]") -> None:
-    """Raise SpecError if SequenceFiles use unsupported classes or codecs."""
-    from jobrunner.formats.sequence import refusal
-
-    check_binary_files(files)
-    reasons = [(file, refusal(read_head(file.url, _HEADER_BYTES))) for file in _sample(files) if file.bytes]
-    _refuse([f"{shown_url(file.url)} is {reason}" for file, reason in reasons if reason], "SequenceFiles")
-
-
-def check_csv_types(files: "Sequence[InputFile]", shape: "Csv", *, encoding: str, line_bytes_max: int) -> None:
-    """Raise SpecError if types are declared for columns that no file has. Usually reads only one header."""
-    from jobrunner.formats.csv import read_column_names
-    from jobrunner.storage.partition_columns import file_columns
-
-    files = [file for file in files if file.bytes]
-    sample = _sample(files[::-1])  # Newer files tend to sort last, and to have more columns.
-    found: dict[str, object] = {}
-    for file in sample:
-        try:
-            names = read_column_names(file.url, shape, encoding=encoding, line_bytes_max=line_bytes_max)
-        except (OSError, TaskError):  # The task that reads the file reports this.
-            return
-        found |= dict.fromkeys([*names, *file_columns(file)] if names else ())
-        if found.keys() >= shape.types.keys():
-            return
-    if found:
-        unknown = ", ".join(repr(name) for name in shape.types if name not in found)
-        text = f"Csv: found types for {unknown}, allowed: columns of the input ({', '.join(map(repr, found)):.500})"
-        if len(sample) == len(files):
-            raise SpecError(text)
-        logger.warning("%s, based on %d of %d files", text, len(sample), len(files))
-
-
-def without_ranges(files: "Sequence[InputFile]", *, split_bytes: int) -> set[int]:
-    """Return the indices of large files whose server lacks range requests. Each split would download the whole file."""
-    return {number for number, file in enumerate(files) if file.bytes > split_bytes and not has_ranges(file.url)}
-
-
-def _sample(files: "Sequence[Any]") -> "Sequence[Any]":
-    return files[:: -(-len(files) // _SAMPLE_MAX) or 1]
-
-
-def _contents(files: "Sequence[InputFile]", split_bytes: int, encoding: str) -> list[tuple[int, Content]]:
-    """Return the index and detected content type of each checked file."""
-    sizes = [file.bytes for file in files]
-    small = [number for number, size in enumerate(sizes) if 0 < size <= split_bytes or size == UNSIZED]
-    sample = set(_sample(small))
-    wanted = [number for number, size in enumerate(sizes) if size > split_bytes or number in sample]
-
-    def content(number: int) -> Content:
-        url = files[number].url
-        try:
-            return recognise(read_head(url, HEAD_BYTES), url, encoding=encoding)
-        except OSError:  # Workers may have permissions that this client lacks, and they check the file again.
-            return Content(compression_of(url))
-
-    if all(is_local(files[number].url) or is_file_server(files[number].url) for number in wanted):
-        return [(number, content(number)) for number in wanted]
-    with ThreadPoolExecutor(_THREADS) as pool:
-        return list(zip(wanted, pool.map(content, wanted), strict=True))
-
-
-def _is_archive(url: str) -> bool:
-    return url.lower().endswith(_ARCHIVES)
-
-
-def _refuse(problems: list[str], allowed: str) -> None:
-    if problems:
-        more = [f"and {len(problems) - _SHOWN} more"] if len(problems) > _SHOWN else []
-        raise SpecError(f"input: {'; '.join(problems[:_SHOWN] + more)} (allowed: {allowed})", problems=problems)
+@contextlib.contextmanager
+def _errors_of(format: InputFormat) -> Iterator[None]:
+    """Convert an exception in a custom format to a SpecError that names the line in the format's code."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, JobrunnerError) or is_built_in(format):
+            raise
+        frames = traceback.extract_tb(error.__traceback__)
+        own = (frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__)))
+        where = next((f" ({frame.filename}, line {frame.lineno})" for frame in own), "")
+        text = shown_url(f"{type(error).__name__}: {error}")
+        raise SpecError(f"input_format: {type(format).__name__} failed{where}: {text}") from error
 
 
 # --- input directories -----------------------------------------------------------------------------------------------

@@ -8,12 +8,12 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, cast
+from typing import Any
 
 from jobrunner.api.definition import Step
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.input_formats import BatchSource, RecordSource, open_batches, open_records
+from jobrunner.formats.inputs import RecordReader, open_piece
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.total_order import cut_points
@@ -24,7 +24,6 @@ from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
 from jobrunner.shuffle.map_side.batch_rows import encode_column, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
-from jobrunner.spec.formats import Parquet
 from jobrunner.spec.plan_values import InputPlan, Piece
 from jobrunner.storage.listing import Listing
 
@@ -49,8 +48,8 @@ def sample_cuts(
     `whole_files` means that some files are unsplittable.
     Raises SpecError if the map function raises or the input cannot be read.
     """
-    whole_files = whole_files or isinstance(plan.format, Parquet)
-    pieces = plan_samples([file.bytes for file in listing.files], whole_files=whole_files)
+    whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
+    pieces = plan_samples([abs(file.bytes) for file in listing.files], whole_files=whole_files)  # UNSIZED is -1.
     open_sample = partial(_SampledInput, plan, listing, pieces)
     return cuts_of_sample(step, plan, open_sample, reducers=reducers, job=job, params=params)
 
@@ -108,29 +107,31 @@ class _SampledInput:
         if pieces:  # For setup() and close(). A wrong file name can only skew the partition sizes.
             task.split = split_info(listing.files, pieces[0])
 
-    def records(self) -> Iterator[RecordSource]:
-        for piece in self._pieces:
-            self._task.split = split_info(self._listing.files, piece)
-            source = open_records(self._plan, self._listing.files, [piece], {}, self.bad.unread)
-            yield cast(RecordSource, _FirstRecords(source))
+    def records(self) -> Iterator[RecordReader]:
+        return self._open(batches=False)
 
-    def batches(self) -> Iterator[BatchSource]:
+    def batches(self) -> Iterator[RecordReader]:
+        return self._open(batches=True)
+
+    def _open(self, *, batches: bool) -> Iterator[RecordReader]:
         for piece in self._pieces:
             self._task.split = split_info(self._listing.files, piece)
-            source = open_batches(self._plan, self._listing.files, [piece], {}, self.bad.unread)
-            yield cast(BatchSource, _FirstRecords(source))
+            yield _FirstRecords(
+                open_piece(self._plan, self._listing.files, piece, {}, self.bad.unread, batches=batches)
+            )
 
     def counters(self, records: int) -> dict[str, int]:
         return {}
 
 
-class _FirstRecords:
+class _FirstRecords(RecordReader):
     """The first records of a source."""
 
     def __init__(self, source: Any) -> None:
         self._source = source
-        self.url = source.url
-        self.position = source.position
+
+    def position(self, record: int) -> Any:
+        return self._source.position(record)
 
     def __iter__(self) -> Iterator[Any]:
         return _first(self._source)

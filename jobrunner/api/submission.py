@@ -31,6 +31,8 @@ from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
+from jobrunner.formats.inputs import FileInputFormat, ReadContext
+from jobrunner.formats.registry import input_format, output_format
 from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
@@ -50,17 +52,14 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest, parse_priority
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
-from jobrunner.spec.formats import Csv, JsonLines, SequenceFile, Text, input_format, output_format
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.urls import canonical_url, is_local, plain_url, shown_url
 from jobrunner.system import machine_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from jobrunner.planner.build import BuiltJob
     from jobrunner.spec.job import JobSpec
-    from jobrunner.spec.plan_values import CommitPlan, InputFile
+    from jobrunner.spec.plan_values import CommitPlan
     from jobrunner.storage.capabilities import StoreCapabilities
     from jobrunner.storage.listing import Listing
 
@@ -126,6 +125,7 @@ def prepare(
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
+    from jobrunner.api.input_check import check_files
     from jobrunner.storage.filesystem import use_config_dir
 
     slots = cache(slots)  # Query the cluster at most once.
@@ -136,7 +136,7 @@ def prepare(
 
     listing = _list_input(spec, settings)
     settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
-    unsplittable = _check_files(listing.files, spec, settings)
+    unsplittable = check_files(listing.files, [source.format for source in spec.sources], _read_context(settings))
 
     return _plan(job, request, spec, output, listing, unsplittable, settings, slots=slots, one_host=one_host)
 
@@ -249,7 +249,7 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapab
         from jobrunner.external_locks.address import parse_external_lock
 
         parse_external_lock(settings.output.guard)
-    inputs = tuple(chain.from_iterable(source.urls for source in spec.sources))
+    inputs = tuple(chain.from_iterable(_file_urls(spec)))
     if is_local(spec.output):
         from jobrunner.commit.directory.checks import check_output
 
@@ -321,13 +321,22 @@ def _function_name(function: object) -> str:
 
 
 def _list_input(spec: "JobSpec", settings: Settings) -> "Listing":
-    from jobrunner.api.input_check import check_directories
+    from jobrunner.api.input_check import check_directories, list_splits
     from jobrunner.storage.listing import list_sources
 
-    listing = list_sources([source.urls for source in spec.sources])
+    listing = list_sources(_file_urls(spec))
     listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
-    _refuse_non_utf8("input", [file.url for file in listing.files])
-    return listing
+    files = list(listing.files)
+    for index, source in enumerate(spec.sources):
+        if not isinstance(source.format, FileInputFormat):
+            files += list_splits(source.format, source.urls, index, _read_context(settings))
+    _refuse_non_utf8("input", [file.url for file in files])
+    return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
+
+
+def _file_urls(spec: "JobSpec") -> list[tuple[str, ...]]:
+    """Return the URLs of each source, or none for a source that does not consist of files."""
+    return [source.urls if isinstance(source.format, FileInputFormat) else () for source in spec.sources]
 
 
 def _total_bytes(listing: "Listing") -> int:
@@ -353,36 +362,11 @@ def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, 
     return msgspec.structs.replace(settings, input=msgspec.structs.replace(settings.input, split_bytes=size))
 
 
-def _check_files(files: "Sequence[InputFile]", spec: "JobSpec", settings: Settings) -> frozenset[int]:
-    """Reject files that do not match their format, and return the indices of unsplittable files.
-
-    Without this check, a word count over a ZIP archive would succeed and produce garbage.
-    """
-    from jobrunner.api.input_check import (
-        check_binary_files,
-        check_csv_types,
-        check_sequence_files,
-        check_text_files,
-        without_ranges,
+def _read_context(settings: Settings) -> ReadContext:
+    section = settings.input
+    return ReadContext(
+        split_bytes=section.split_bytes, encoding=section.encoding, line_bytes_max=section.line_bytes_max
     )
-    from jobrunner.formats.sniff import check_encoding
-
-    whole = without_ranges(files, split_bytes=settings.input.split_bytes)
-    for index, source in enumerate(spec.sources):
-        numbers = [number for number, file in enumerate(files) if file.source == index]
-        own = [files[number] for number in numbers]
-        if isinstance(source.format, Text | Csv | JsonLines):
-            encoding = source.format.encoding or settings.input.encoding
-            check_encoding("encoding" if source.format.encoding else "input.encoding", encoding)
-            unsplittable = check_text_files(own, split_bytes=settings.input.split_bytes, encoding=encoding)
-            whole |= {numbers[position] for position in unsplittable}
-            if isinstance(source.format, Csv) and source.format.multiline:
-                whole |= set(numbers)
-            if isinstance(source.format, Csv) and source.format.types:
-                check_csv_types(own, source.format, encoding=encoding, line_bytes_max=settings.input.line_bytes_max)
-        else:
-            (check_sequence_files if isinstance(source.format, SequenceFile) else check_binary_files)(own)
-    return frozenset(whole)
 
 
 # --- 3. plan ----------------------------------------------------------------------------------------------------------
@@ -406,7 +390,7 @@ def _plan(
     output_url, capabilities = output
     input_bytes = _total_bytes(listing)
     settings, needs = _with_memory(job, settings)
-    if one_host and settings.shuffle.compression == "auto" and input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
+    if one_host and settings.shuffle.compression == "auto" and 0 <= input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
         settings = msgspec.structs.replace(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
         )
@@ -482,8 +466,12 @@ def _user() -> str:
 
 def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:
     """Return the first input URLs for `status`. Paths are made absolute, since they are viewed from elsewhere."""
-    urls = chain.from_iterable(source.urls for source in spec.sources)
-    return tuple(shown_url(canonical_url(url)) for url in islice(urls, SOURCES_MAX))
+    urls = (
+        canonical_url(url) if isinstance(source.format, FileInputFormat) else url
+        for source in spec.sources
+        for url in source.urls
+    )
+    return tuple(map(shown_url, islice(urls, SOURCES_MAX)))
 
 
 def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":

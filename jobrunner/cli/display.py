@@ -3,10 +3,12 @@
 Results go to stdout. Progress and anything printed by the job's functions go to stderr.
 """
 
+import contextlib
 import os
 import sys
 import time
 from collections.abc import Callable
+from itertools import groupby
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Protocol, Self, TextIO
@@ -15,8 +17,9 @@ import msgspec
 
 from jobrunner.cli.present import progress_line, stage_notes, waiting_text
 from jobrunner.cli.stdio import redirect_to_devnull
+from jobrunner.errors import SpecError
+from jobrunner.formats.outputs import OutputFormat
 from jobrunner.protocol.client import JobStatus
-from jobrunner.spec.formats import Arrow, Csv, JsonLines, OutputFormat, Parquet
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
@@ -209,39 +212,23 @@ class UserOutput:
                     return
 
 
-def print_result(url: str) -> None:
-    """Print an output to stdout, rendering tables as text. Stop silently on a broken pipe."""
+def print_result(url: str, format: OutputFormat) -> None:
+    """Print an output to stdout, rendering the records of a binary format as text. Stop silently on a broken pipe."""
     from jobrunner.commit.reader import open_output
-    from jobrunner.formats.pair_readers import is_table
-    from jobrunner.formats.text import TextWriter
-    from jobrunner.storage.compression import decompressed_blocks
+    from jobrunner.formats.text import TextWriter, encode_text, format_text
 
-    output, stdout = open_output(url), sys.stdout.buffer
+    output, stdout = open_output(url, format=format), sys.stdout.buffer
     try:
-        if any(is_table(part.name) for part in output.parts):
-            TextWriter(stdout).write_pairs(output)
-        else:
-            for part in output.parts:
-                with output.open(part) as file:
-                    for data in decompressed_blocks(iter(lambda file=file: file.read(_READ_BYTES), b""), part.name):  # type: ignore[misc]
-                        stdout.write(data)
+        records = None
+        with contextlib.suppress(SpecError):  # The format cannot read its own parts.
+            records = None if format.is_text else iter(output)
+        if records is None:
+            stdout.writelines(block for part in output.parts for block in output.blocks(part))
+        for is_pair, some in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):
+            if is_pair:
+                TextWriter(stdout).write_pairs(some)
+            else:
+                stdout.writelines(encode_text(f"{format_text(record)}\n") for record in some)
         stdout.flush()
     except BrokenPipeError:
         redirect_to_devnull(sys.stdout)
-
-
-def reading_hint(status: JobStatus, file_format: OutputFormat) -> str:
-    """Return a hint for reading the output with DuckDB or Polars, using a glob that excludes _SUCCESS."""
-    parts = f"{status.output}/part-*"
-    match file_format:
-        case Parquet():
-            duckdb, polars = f"read_parquet('{parts}')", f"read_parquet('{parts}')"
-        case Csv():
-            duckdb, polars = f"read_csv('{parts}', header=false)", f"read_csv('{parts}', has_header=False)"
-        case JsonLines():
-            duckdb, polars = f"read_json('{parts}')", f"read_ndjson('{parts}')"
-        case Arrow():
-            return f"to read it: polars.read_ipc('{parts}')"
-        case _:
-            return ""
-    return f'to read it: duckdb.sql("from {duckdb}") or polars.{polars}'

@@ -139,7 +139,7 @@ def _age(ms: int) -> str:
 
 def position_note(position: RecordPosition) -> str:
     """Describe the position of the record that caused a failure."""
-    return f"it read {position.url} at byte {position.offset}"
+    return f"it read {position}"
 
 
 def end_line(status: JobStatus) -> str:
@@ -220,7 +220,9 @@ def _skew_lines(skew: JobSkew) -> list[str]:
 
 def error_line(error: JobError) -> str:
     where = f" in {error.attempt or error.task}" if error.attempt or error.task else ""
-    position = f", at byte {error.input.offset} of {error.input.url}" if error.input else ""
+    position = f", in {error.input.url}" if error.input else ""
+    if error.input and error.input.offset >= 0:
+        position = f", at byte {error.input.offset} of {error.input.url}"
     record = f" ({shown_record(error.record)})" if error.record else ""
     return f"{error.kind}{where}{position}{record}: {error.message}"
 

@@ -114,7 +114,7 @@ def _find_plan_and_code(where: ClusterOptions, attempt: AttemptId, scratch: Path
 
 def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, debug: bool) -> "MapDone | OutputDone":
     from jobrunner.cli.present import position_note
-    from jobrunner.formats.lines import InputChanged
+    from jobrunner.formats.inputs import InputChanged
     from jobrunner.runtime.replay import Replay, plan_of
     from jobrunner.runtime.user_code import describe_failure, original_error
 

@@ -43,7 +43,8 @@ from jobrunner.cli.options import (
     takes_sharing,
 )
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.spec.formats import OutputFormat, output_format
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import output_format
 
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobHandle
@@ -442,7 +443,7 @@ def _conclude(
     `kept` is the retained directory of a job cluster; `where` identifies a long-running cluster.
     """
     from jobrunner.api.handle import ran_user_code, result_of
-    from jobrunner.cli.display import print_result, reading_hint
+    from jobrunner.cli.display import print_result
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
     from jobrunner.errors import JobrunnerError
@@ -466,11 +467,12 @@ def _conclude(
     for line in (*closing_lines(status.counters, output_stays=not prints), *unread_warnings(status.counters)):
         print(f"jobrunner: {line}", file=sys.stderr)
     if prints:
-        print_result(status.output)
+        assert file_format is not None
+        print_result(status.output, file_format)
     elif not as_json:
         print_outcome(end_line(status))
-        if hint := reading_hint(status, file_format) if file_format else "":
-            print(f"jobrunner: {hint}", file=sys.stderr)
+        if hint := file_format.reading_hint(f"{status.output}/part-*") if file_format else "":  # Excludes _SUCCESS.
+            print(f"jobrunner: to read it: {hint}", file=sys.stderr)
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile
+from jobrunner.spec.plan_values import CommitPlan, FormatEntry, IfExists, InputFile
 from jobrunner.storage.urls import shown_url
 
 
@@ -42,6 +42,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     commit: str = "directory"  # How the output is published: a CommitKind.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
     keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
+    formats: list[FormatEntry] = []
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -74,11 +75,15 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
     # The parts of all outputs other than the main one. They are separate so that older readers do not mix them in.
     named_parts: list[Part] = []
+    formats: list[FormatEntry] = []  # One per output. In older manifests, the extension identifies the format.
 
     @property
     def all_parts(self) -> list[Part]:
         """The parts of all outputs."""
         return [*self.parts, *self.named_parts]
+
+    def format_of(self, part: Part) -> FormatEntry | None:
+        return next((entry for entry in self.formats if entry.output == part.output), None)
 
     @property
     def files(self) -> list[Part]:
@@ -102,6 +107,7 @@ def make_record(
     commit: str = "directory",
     not_promised: Sequence[str] = (),
     hides_parts: bool = False,
+    formats: Sequence[FormatEntry] = (),
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
@@ -114,6 +120,7 @@ def make_record(
         commit,
         list(not_promised),
         keeps_hidden=hides_parts and commit == "manifest",
+        formats=list(formats),
     )
     _check_files(record.winners, where=f"the winners of {job}")
     return record
@@ -131,6 +138,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         commit=plan.output.commit,
         not_promised=plan.output.not_promised,
         hides_parts=plan.output.hides_parts,
+        formats=plan.output.formats,
     )
 
 
@@ -156,7 +164,17 @@ def make_manifest(record: CommitRecord) -> Manifest:
     parts = [file for file in files if file.output == MAIN_OUTPUT]
     bad = [file for file in files if file.output == BAD_RECORDS]
     named = [file for file in files if file.output not in (MAIN_OUTPUT, BAD_RECORDS)]
-    return Manifest(record.job, parts, record.counters, record.inputs, record.commit, record.not_promised, bad, named)
+    return Manifest(
+        record.job,
+        parts,
+        record.counters,
+        record.inputs,
+        record.commit,
+        record.not_promised,
+        bad,
+        named,
+        record.formats,
+    )
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

@@ -9,7 +9,9 @@ import posixpath
 import stat
 from collections import Counter
 from collections.abc import Container, Iterator
-from typing import Any, BinaryIO, cast
+from functools import partial
+from itertools import chain
+from typing import Any, BinaryIO
 
 import msgspec
 
@@ -18,8 +20,12 @@ from jobrunner.commit.directory.paths import SUCCESS, is_part_name
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CorruptData, SpecError
+from jobrunner.formats.lines import split_lines
+from jobrunner.formats.outputs import OutputFormat, StoredPart
+from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_filesystem, open_input
 from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 
@@ -33,6 +39,7 @@ class Output(msgspec.Struct, frozen=True):
     url: str
     manifest: Manifest
     name: str = MAIN_OUTPUT  # Selects one of the job's outputs.
+    format: OutputFormat | None = None  # Overrides the format that the manifest names.
 
     @property
     def job(self) -> JobId:
@@ -62,24 +69,25 @@ class Output(msgspec.Struct, frozen=True):
 
         Raises CorruptData if a part is missing or does not match the manifest.
         """
-        from jobrunner.formats.pair_readers import split_lines
-        from jobrunner.storage.compression import (
-            decompressed_blocks,  # Imports pyarrow, which most callers do not need.
-        )
-
         for part in self.parts:
-            for line in split_lines(decompressed_blocks(self._blocks(part), part.name)):
+            for line in split_lines(self.blocks(part)):
                 # Preserve input bytes that were not valid UTF-8.
                 yield line.decode("utf-8", "surrogateescape")
 
-    def _blocks(self, part: Part) -> Iterator[bytes]:
-        """Yield a part's bytes, and raise CorruptData after the last block if they do not match the manifest."""
-        with self.open(part) as file:
-            yield from self._checked(part, file)
+    def blocks(self, part: Part) -> Iterator[bytes]:
+        """Yield a part's decompressed bytes. Raises CorruptData after the last block if the part has changed."""
+        from jobrunner.storage.compression import decompressed_blocks  # Imports pyarrow.
 
-    def _check(self, part: Part, file: BinaryIO) -> None:
-        for _ in self._checked(part, file):
-            pass
+        with self.open(part) as file:
+            yield from decompressed_blocks(self._checked(part, file), part.name)
+
+    @contextlib.contextmanager
+    def _open_checked(self, part: Part) -> Iterator[BinaryIO]:
+        with self.open(part) as file:
+            for _ in self._checked(part, file):
+                pass
+            file.seek(0)
+            yield file
 
     def _checked(self, part: Part, file: BinaryIO) -> Iterator[bytes]:
         size = crc = 0
@@ -93,25 +101,30 @@ class Output(msgspec.Struct, frozen=True):
         if algorithm == "crc32" and digest != f"{crc:08x}":
             raise CorruptData(f"{shown_url(self.path(part))} has checksum {crc:08x}, not {digest}")
 
-    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+    def __iter__(self) -> Iterator[Any]:
         """Yield the (key, value) pairs that the job emitted, using the types recorded in the manifest.
 
-        Raises SpecError if the types are ambiguous; use `lines` or `arrow` in that case. Raises CorruptData if a part
-        is missing or does not match the manifest.
+        A custom format yields the records of its reader instead. Raises SpecError if the types are ambiguous; use
+        `lines` or `arrow` in that case. Raises CorruptData if a part is missing or does not match the manifest.
         """
-        from jobrunner.formats.pair_readers import is_table, read_table, read_text, refuse_untyped
+        format = self._format()
+        return chain.from_iterable([self._records(format, part) for part in self.parts])
 
-        for part in self.parts:
-            if part.records:
-                refuse_untyped(part.name, part.types, shown_url(self.path(part)))
-        for part in self.parts:
-            if not is_table(part.name):
-                yield from read_text(part.name, self._blocks(part), part.types)
-            elif part.records:
-                with self.open(part) as file:
-                    self._check(part, file)
-                    file.seek(0)
-                    yield from read_table(part.name, file, part.types)
+    def _format(self) -> OutputFormat:
+        """Return the format of the parts. Raises SpecError if it is a custom format that is not available."""
+        if self.format is not None or not self.parts:
+            return self.format or output_format("text")
+        return stored_format(self.manifest.format_of(self.parts[0]), self.parts[0].name)
+
+    def _records(self, format: OutputFormat, part: Part) -> Iterator[Any]:
+        if not part.records:
+            return self._verify_empty(part)
+        file, opener = InputFile(self.path(part), part.bytes, -1), partial(self._open_checked, part)
+        return format.read_back(StoredPart(part.name, file, part.types, partial(self.blocks, part), opener))
+
+    def _verify_empty(self, part: Part) -> Iterator[Any]:
+        with self._open_checked(part):
+            yield from ()
 
     def arrow(self, **options: Any) -> Any:
         """Return a pyarrow.dataset.Dataset over the parts.
@@ -132,14 +145,23 @@ class Output(msgspec.Struct, frozen=True):
         if compression_of(parts[0].name) and not self.path(parts[0]).endswith(".gz"):
             filesystem = _decompressing(filesystem, parts[0].name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
-        options = {"format": _arrow_format(parts[0].name, parts[0].types), "filesystem": filesystem, **options}
+        options = {"format": None, "filesystem": filesystem, **options}
+        options["format"] = options["format"] or self._format().dataset_format(parts[0].types)
+        if options["format"] is None:
+            raise SpecError(
+                f"{shown_url(self.url)}: Arrow cannot read {parts[0].name}; pass format=, or use open(part)"
+            )
         if "schema" not in options:
             options["schema"] = _arrow_schema(paths, options)
         return pyarrow.dataset.dataset(paths, **options)
 
 
-def open_output(url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT) -> Output:
+def open_output(
+    url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
+) -> Output:
     """Open the committed output at a path or URL. If the job wrote several outputs, `name` selects one.
+
+    `format` is needed to iterate over an output whose format is neither built in nor registered by an entry point.
 
     Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
     belongs to a failed job.
@@ -160,7 +182,7 @@ def open_output(url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT) -> Outp
     names = dict.fromkeys([MAIN_OUTPUT, *(part.output for part in manifest.named_parts)])
     if name not in names:
         raise SpecError(f"name: found {name!r}, allowed: {', '.join(names)} (the outputs at {shown_url(output)})")
-    return Output(output, manifest, name)
+    return Output(output, manifest, name, None if format is None else output_format(format))
 
 
 def _check_kept_files(output: str, manifest: Manifest) -> None:
@@ -201,22 +223,6 @@ def _decompressing(filesystem: Any, name: str) -> Any:
     return pyarrow.fs.PyFileSystem(Decompressing(filesystem))
 
 
-def _arrow_format(name: str, types: list[Any]) -> Any:
-    import pyarrow.csv as text
-    import pyarrow.dataset
-
-    for extension, kind in ((".parquet", "parquet"), (".arrow", "ipc"), (".jsonl", "json")):
-        if extension in name:
-            return kind
-    if ".csv" in name:
-        parse = text.ParseOptions(delimiter=types[2] if len(types) > 2 else ",", newlines_in_values=True)
-        read = text.ReadOptions(autogenerate_column_names=True)
-    else:
-        parse = text.ParseOptions(delimiter="\t", quote_char=False)
-        read = text.ReadOptions(column_names=["key", "value"])
-    return cast(Any, pyarrow.dataset.CsvFileFormat(parse, read_options=read))
-
-
 def _arrow_schema(paths: list[str], options: dict[str, Any]) -> Any:
     """Return a unified schema for all parts, whose column types may differ."""
     import pyarrow.dataset
@@ -231,7 +237,6 @@ def _arrow_schema(paths: list[str], options: dict[str, Any]) -> Any:
 # --- verification against the manifest -------------------------------------------------------------------------------
 
 _READ_BYTES = 1 << 20
-_LINE_FORMATS = (".txt", ".jsonl")  # One record per line. In other formats a record may contain newlines.
 
 
 class VerifyReport(msgspec.Struct, frozen=True):
@@ -262,7 +267,7 @@ def verify_output(url: str) -> VerifyReport:
         return VerifyReport(path, problems=[error.message])
     problems = list(_manifest_problems(manifest))
     for part in manifest.files:
-        problems += _part_problems(path, part)
+        problems += _part_problems(path, part, counts_lines=_has_line_per_record(manifest, part))
     listed = {part.name for part in manifest.all_parts if not part.path}
     for name in _visible_names(path, listed_directories(listed)):
         if name not in listed:
@@ -312,7 +317,16 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
         yield f"partition {partition} has no part"
 
 
-def _part_problems(path: str, part: Part) -> Iterator[str]:
+def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
+    """Return False for a custom format, whose code is not run, and for the format of a newer version."""
+    entry = manifest.format_of(part)
+    try:
+        return (entry is None or entry.type in BUILT_IN) and stored_format(entry, part.name).has_line_per_record
+    except SpecError:
+        return False
+
+
+def _part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]:
     if not is_part_name(part.name) or ".." in part.path.split("/") or part.path.startswith("/"):
         yield f"{part.name!r} is not a valid part name"
         return
@@ -332,7 +346,7 @@ def _part_problems(path: str, part: Part) -> Iterator[str]:
         yield f"{part.name}: checksum {part.checksum!r} uses an unsupported algorithm"
     elif measured.crc32 != digest:
         yield f"{part.name} has checksum {measured.crc32}, not {digest}"
-    if part.name.endswith(_LINE_FORMATS) and measured.lines != part.records:
+    if counts_lines and not compression_of(part.name) and measured.lines != part.records:
         yield f"{part.name} has {measured.lines} records, not {part.records}"
 
 

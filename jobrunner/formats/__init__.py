@@ -1,11 +1,11 @@
 """Input and output formats: conversion between bytes and records. `storage` provides the bytes.
 
-input_formats, output_formats         select the reader or writer for a format
-lines, csv, jsonl                     readers for line-based formats
-fixed, parquet, sequence              readers for binary formats
-sniff, encoding                       format detection and text decoding
-bad_records                           tracking of skipped records
-text, record_writers, table_writers   writers
-pair_readers                          readers for a job's output
-values/                               conversion between Python values and Arrow columns
+inputs, outputs       the public interfaces, and the code that calls them
+registry              formats by name, and their descriptions in plans and manifests
+text, csv, jsonl      line-based formats, built on `lines` and `encoding`
+parquet, arrow_ipc    table formats, built on `tables`
+fixed, sequence       other binary formats
+bad_records           tracking of skipped records
+lazy                  pyarrow and numpy, imported on first use
+values/               conversion between Python values and Arrow columns
 """

@@ -12,10 +12,9 @@ import msgspec
 
 from jobrunner.errors import Fatal
 from jobrunner.formats.encoding import escape_surrogates, open_text
-from jobrunner.formats.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX
+from jobrunner.formats.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import BAD_RECORDS, KEPT
-from jobrunner.spec.formats import Csv, InputFormat, JsonLines, Text
 from jobrunner.spec.plan_values import BadRecordPolicy, InputPlan
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.urls import shown_url
@@ -52,7 +51,9 @@ class BadRecords:
     def _add(self, position: RecordPosition | None, reason: str, record: Any, policy: BadRecordPolicy) -> None:
         self._count += 1
         url = shown_url(position.url) if position else "no file"
-        where = f"the record at {url}, byte {position.offset}" if position else "a record without a source file"
+        where = f"a record of {url}" if position else "a record without a source file"
+        if position and position.offset >= 0:
+            where = f"the record at {url}, byte {position.offset}"
         BAD_RECORDS.count(self.counters, url)
         if self._count <= _LOGGED_MAX and not self._quiet:
             print(f"skipped: {where}: {reason}", file=sys.stderr)
@@ -73,8 +74,8 @@ class BadRecords:
             for one, line in zip(kept, numbers, strict=True):
                 offset = one.position.offset
                 entry = {
-                    "file": escape_surrogates(shown_url(url)), "byte": offset, "line": line,
-                    "reason": escape_surrogates(one.reason), "record": one.record,
+                    "file": escape_surrogates(shown_url(url)), "byte": offset if offset >= 0 else None,
+                    "line": line, "reason": escape_surrogates(one.reason), "record": one.record,
                 }  # fmt: skip
                 lines.append((f"{url}\0{offset:020d}", _as_json(entry)))
         return lines
@@ -99,14 +100,14 @@ def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator
 
     Yields None if the format is not line-based or the offset is too large.
     """
-    if not isinstance(plan.format, Text | Csv | JsonLines):
+    if not isinstance(plan.format, LineFormat):
         yield from (None for _ in offsets)
         return
     with open_input(url) as file:
         text = open_text(file, url, encoding=plan.format.encoding or plan.encoding)
         position, line, data, before = text.first, 1, text.ahead, b""
         for offset in offsets:
-            if offset > _NUMBERED_BYTES_MAX:
+            if not 0 <= offset <= _NUMBERED_BYTES_MAX:
                 yield None
                 continue
             while position < offset:
@@ -114,14 +115,6 @@ def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator
                 some, data = data[: offset - position], data[offset - position :]
                 if not some:
                     break  # The file was truncated; its reader will report that.
-                line += _count_line_ends(some, plan.format, before)
+                line += plan.format.count_line_ends(some, before)
                 position, before = position + len(some), some[-1:]
             yield line
-
-
-def _count_line_ends(data: bytes, shape: InputFormat, before: bytes) -> int:
-    """Count the line terminators in `data`. `before` is the preceding byte."""
-    count = data.count(b"\n")
-    if isinstance(shape, Csv):  # In CSV, a lone \r also terminates a line, and \r\n counts once.
-        count += data.count(b"\r") - data.count(b"\r\n") - (before == b"\r" and data.startswith(b"\n"))
-    return count

@@ -1,4 +1,4 @@
-"""CSV readers that produce dicts or record batches.
+"""CSV: dicts or record batches on input, and one row per pair on output.
 
 A row ends at an unquoted \\n, \\r\\n or \\r. It belongs to the byte range in which it starts and must also end there,
 so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting.
@@ -7,33 +7,152 @@ Python's `csv` module defines the syntax. Arrow is much faster, but accepts text
 quotes, so it is used only for data on which both parsers agree.
 """
 
+from __future__ import annotations
+
 import csv
 import io
+import logging
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import date, time
 from itertools import accumulate
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Literal
 
 import msgspec
-import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.csv
 
-from jobrunner.arrow import text_column
-from jobrunner.errors import BadInput
+from jobrunner.errors import BadInput, SpecError, TaskError
 from jobrunner.formats.encoding import open_text
-from jobrunner.formats.lines import BLOCK_BYTES, BadRecord, BatchReader, LineReader
+from jobrunner.formats.inputs import (
+    BadRecord,
+    ByteRange,
+    ReadContext,
+    RecordReader,
+    sample_of,
+)
+from jobrunner.formats.lazy import arrow, np, pa, pa_csv, pc, value_types
+from jobrunner.formats.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, check_column_types, split_lines
+from jobrunner.formats.outputs import (
+    BadOutput,
+    OutputFormat,
+    RecordWriter,
+    StoredPart,
+    refuse_input_options,
+)
+from jobrunner.formats.text import (
+    NotingWriter,
+    encode_text,
+    format_text,
+    recorded_types,
+    without_numpy,
+)
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.formats import Csv
+from jobrunner.spec.column_types import ColumnType
+from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly
-
-pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV, which a slot does not need.
-csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
+from jobrunner.storage.partition_columns import file_columns
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
+_CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
+
+logger = logging.getLogger(__name__)
+
+
+class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
+    """Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
+
+    The options apply to input. Output supports only `delimiter`, and has no header.
+
+    - `columns`: the column names. By default they are read from the first row of each file.
+    - `header`: whether the first row is a header. None means yes, unless `columns` is given. With neither a header nor
+      `columns`, the names are f0, f1 and so on.
+    - `types`: numeric columns, such as {"amount": "float64"}. All others are strings. Unknown names are rejected.
+    - `quote`: the quote character; "" disables quoting.
+    - `escape`: the character that escapes the next one.
+    - `multiline`: do not split files. Otherwise a large file is rejected if a split boundary falls in a quoted field.
+    - `ragged`: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
+    - `encoding`: as in Text.
+    """
+
+    columns: tuple[str, ...] = ()
+    delimiter: str = ","
+    types: dict[str, Literal["int64", "float64"]] = {}
+    quote: str = '"'
+    escape: str = ""
+    multiline: bool = False
+    encoding: str = ""
+    header: bool | None = None
+    ragged: Literal["fail", "fill"] = "fail"
+
+    extension = ".csv"
+    is_text = True
+    preload = ("pyarrow.csv",)
+
+    @property
+    def has_header(self) -> bool:
+        return not self.columns if self.header is None else self.header
+
+    def __post_init__(self) -> None:
+        for option, character in (
+            ("delimiter", self.delimiter),
+            ("quote", self.quote or "'"),
+            ("escape", self.escape or "\\"),
+        ):
+            if not (
+                isinstance(character, str) and len(character) == 1 and character.isascii() and character not in "\n\r"
+            ):
+                raise SpecError(f"Csv: found {option} {character!r}, allowed: one ASCII character other than a newline")
+        if self.delimiter in (self.quote, self.escape) or (self.quote and self.quote == self.escape):
+            raise SpecError(
+                f"Csv: found {self.delimiter!r}, {self.quote!r} and {self.escape!r}, allowed: different ones"
+            )
+        if isinstance(self.columns, str) or len(set(self.columns)) < len(self.columns):
+            raise SpecError(f"Csv: found columns {self.columns!r}, allowed: different names")
+        if self.ragged not in ("fail", "fill"):
+            raise SpecError(f"Csv: found ragged {self.ragged!r}, allowed: fail or fill")
+        check_column_types("Csv", self.types)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return (CsvBatchReader if byte_range.context.batches else CsvReader)(stream, byte_range, self)
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return not self.multiline and super().is_splittable(file, head)
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        whole = super().check_files(files, context)
+        if self.types:
+            _check_typed_columns(files, self, context)
+        return whole
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {name: self.types.get(name, "string") for name in file_columns(file)}
+
+    def count_line_ends(self, data: bytes, before: bytes) -> int:
+        """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""
+        return data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n") - (before + data[:1] == b"\r\n")
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return CsvWriter(stream, self.delimiter)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _csv_pairs(part.blocks(), recorded_types(part))
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "delimiter")
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        import pyarrow.dataset
+
+        parse = pa_csv.ParseOptions(delimiter=types[2] if len(types) > 2 else ",", newlines_in_values=True)
+        return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
+
+    def reading_hint(self, parts: str) -> str:
+        duckdb = f"""duckdb.sql("from read_csv('{parts}', header=false)")"""
+        return f"{duckdb} or polars.read_csv('{parts}', has_header=False)"
+
+
+# --- input -----------------------------------------------------------------------------------------------------------
 
 
 class _Progress(msgspec.Struct):
@@ -45,15 +164,18 @@ class _Progress(msgspec.Struct):
 
 
 class _CsvReaderBase(LineReader):
-    """Base class of the CSV readers. Set `shape` before reading."""
+    """Base class of the CSV readers."""
 
-    shape = Csv()
     _progress: _Progress
-    _names: tuple[str, ...] = ()
-    _named = ""  # The file that `_names` belongs to.
+    _names: tuple[str, ...] | None = None
     _started = 0  # Start offset of the byte range.
     _is_last = False  # The current block is the last one of the byte range.
     _has_torn_row = False  # A row in the byte range was skipped because of malformed quoting.
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: Csv) -> None:
+        super().__init__(stream, byte_range, shape.encoding)
+        self.shape = shape
+        csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
         """Return the position of a row. This reparses the block, so use it only for error reports."""
@@ -96,26 +218,26 @@ class _CsvReaderBase(LineReader):
             yield b"".join(held)
 
     def _columns(self) -> tuple[str, ...]:
-        """Return the column names of the current file.
+        """Return the column names of the file.
 
         Raises BadInput if the header has duplicate names, or spells a column of `shape.types` differently.
         """
         if self.shape.columns:
             return self.shape.columns
-        if self._named != self.url:
+        if self._names is None:
             row = self._first_row()
-            self._names = tuple(row) if self.shape.has_header else tuple(f"f{number}" for number in range(len(row)))
-            if len(set(self._names)) < len(self._names):
+            names = tuple(row) if self.shape.has_header else tuple(f"f{number}" for number in range(len(row)))
+            if len(set(names)) < len(names):
                 raise BadInput(f"{self.url}: the header has duplicate column names", url=self.url, offset=0)
-            self._refuse_misspelt_types()
-            self._named = self.url
+            self._refuse_misspelt_types(names)
+            self._names = names
         return self._names
 
-    def _refuse_misspelt_types(self) -> None:
+    def _refuse_misspelt_types(self, names: Sequence[str]) -> None:
         """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
-        untyped = {_letters(name): name for name in self._names if name not in self.shape.types}
+        untyped = {_letters(name): name for name in names if name not in self.shape.types}
         for name in self.shape.types:
-            if name not in self._names and (found := untyped.get(_letters(name))):
+            if name not in names and (found := untyped.get(_letters(name))):
                 why = f"Csv(types=...) names {name!r}, but the file spells it {found!r}; add that spelling to the types"
                 raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
 
@@ -276,7 +398,7 @@ class CsvReader(_CsvReaderBase):
         typed = [name for name in self.shape.types if name in names]
         if typed and rows:
             columns = dict(zip(names, zip(*rows, strict=True), strict=True))
-            columns |= {name: self._typed_or_bad(text_column(columns[name]), name).to_pylist() for name in typed}
+            columns |= {name: self._typed_or_bad(arrow.text_column(columns[name]), name).to_pylist() for name in typed}
             rows = list(zip(*columns.values(), strict=True))
         return [dict(zip(names, row, strict=True)) for row in rows]
 
@@ -289,7 +411,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         columns = self._by_arrow(data, names)
         if columns is None:
             rows = self._rows(data.decode("utf-8", "surrogatepass"))
-            columns = list(map(text_column, zip(*rows, strict=True)))
+            columns = list(map(arrow.text_column, zip(*rows, strict=True)))
         if columns:
             typed = [
                 self._typed_or_bad(column, name) if name in self.shape.types else column
@@ -304,34 +426,52 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             return None
         if progress.is_header_due and data[:1] in (b"\n", b"\r"):
             return None
-        convert = pa.csv.ConvertOptions(
+        pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
+        convert = pa_csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()), strings_can_be_null=False, check_utf8=False
         )
-        read = pa.csv.ReadOptions(
+        read = pa_csv.ReadOptions(
             use_threads=False,
             block_size=len(data) + 1,
             column_names=list(names),
             skip_rows_after_names=progress.is_header_due,
         )
-        parse = pa.csv.ParseOptions(
+        parse = pa_csv.ParseOptions(
             delimiter=shape.delimiter,
             quote_char=shape.quote or False,
             newlines_in_values=True,
             ignore_empty_lines=len(names) > 1,
         )
         try:
-            table = pa.csv.read_csv(pa.BufferReader(data), read, parse, convert)
+            table = pa_csv.read_csv(pa.BufferReader(data), read, parse, convert)
         except pa.ArrowInvalid:  # A row has the wrong number of fields; `_rows` handles that.
             return None
         progress.skipped, progress.is_header_due = int(progress.is_header_due), False
         return [column.combine_chunks() for column in table.columns]
 
 
-def read_column_names(url: str, shape: Csv, *, encoding: str, line_bytes_max: int) -> tuple[str, ...]:
-    """Return the column names of a file. Raises BadInput, BadCompression, OSError."""
-    reader = CsvReader((), (), errors="replace", line_bytes_max=line_bytes_max, counters={}, encoding=encoding)
-    reader.url, reader.shape = url, msgspec.structs.replace(shape, types={})
-    return reader._columns()
+def _check_typed_columns(files: Sequence[InputFile], shape: Csv, context: ReadContext) -> None:
+    """Raise SpecError if types are declared for columns that no file has. Usually reads only one header."""
+    files = [file for file in files if file.bytes]
+    sample = sample_of(files[::-1])  # Newer files tend to sort last, and to have more columns.
+    found: dict[str, object] = {}
+    untyped = msgspec.structs.replace(shape, types={})
+    for file in sample:
+        try:
+            names = CsvReader(
+                io.BytesIO(), ByteRange(file, 0, 0, context), untyped
+            )._columns()  # Opens the file itself.
+        except (OSError, TaskError):  # The task that reads the file reports this.
+            return
+        found |= dict.fromkeys([*names, *file_columns(file)] if names else ())
+        if found.keys() >= shape.types.keys():
+            return
+    if found:
+        unknown = ", ".join(repr(name) for name in shape.types if name not in found)
+        text = f"Csv: found types for {unknown}, allowed: columns of the input ({', '.join(map(repr, found)):.500})"
+        if len(sample) == len(files):
+            raise SpecError(text)
+        logger.warning("%s, based on %d of %d files", text, len(sample), len(files))
 
 
 def _letters(name: str) -> str:
@@ -352,3 +492,78 @@ def _is_clean(data: bytes, shape: Csv) -> bool:
     doubled = opening[1:] == closing[:-1] + 1
     opens, closes = ends[codes[opening - 1]], ends[codes[closing + 1]]
     return bool(opens[0] and closes[-1] and (opens[1:] | doubled).all() and (closes[:-1] | doubled).all())
+
+
+# --- output ----------------------------------------------------------------------------------------------------------
+
+
+class CsvWriter(NotingWriter):
+    """A writer of one CSV row per pair, without a header. A tuple, list or numpy vector spans several fields.
+
+    All rows must have the same number of fields, or readers would misalign the columns.
+    """
+
+    def __init__(self, file: BinaryIO, delimiter: str) -> None:
+        self._width = 0
+        super().__init__(file, value_types.Notes(cells=True, delimiter=delimiter))
+        self._delimiter = delimiter
+
+    def _form(self, key: Any, value: Any) -> list[str | None]:
+        fields = [*_fields(key), *_fields(value)]
+        self._width = self._width or len(fields)
+        if len(fields) != self._width:
+            raise BadOutput(f"{(key, value)!r:.200} produces a row of {len(fields)} fields, expected {self._width}")
+        return fields
+
+    def _write_chunk(self, forms: list[list[str | None]]) -> None:
+        rows = _Rows()
+        csv.writer(rows, delimiter=self._delimiter, lineterminator=_CRLF).writerows(forms)
+        lines = [row.removesuffix(_CRLF) for row in rows]
+        for number, form in enumerate(forms):
+            if "" in form:
+                lines[number] = self._delimiter.join(map(self._field, form))
+        self._file.write(encode_text("\n".join([*lines, ""])))
+
+    def _field(self, text: str | None) -> str:
+        """Format a field as csv does, but quote an empty string to distinguish it from None."""
+        if text is None:
+            return ""
+        is_plain = text and not any(special in text for special in (self._delimiter, '"', "\r", "\n"))
+        return text if is_plain else '"' + text.replace('"', '""') + '"'
+
+
+class _Rows(list[str]):
+    """A file-like list that collects the rows written by csv."""
+
+    write = list.append
+
+
+def _fields(value: Any) -> list[str | None]:
+    value = without_numpy(value)
+    cells = map(without_numpy, value) if isinstance(value, tuple | list) else [value]
+    return [cell if isinstance(cell, str) or cell is None else _field(cell) for cell in cells]
+
+
+def _field(value: Any) -> str:
+    return value.isoformat() if isinstance(value, date | time) else format_text(value)
+
+
+def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
+    """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
+    make_key, width = _field_reader(types[0])
+    make_value, _ = _field_reader(types[1])
+    delimiter = types[2] if len(types) > 2 else ","
+    lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
+    csv.field_size_limit(sys.maxsize)
+    for row in csv.reader(lines, delimiter=delimiter, strict=True):
+        yield make_key(row[:width]), make_value(row[width:])
+
+
+def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
+    """Return a function that rebuilds a key or value from its fields, and the number of fields it takes."""
+    if isinstance(kind, list) and kind[0] in ("tuple of", "list of"):
+        makes = list(map(value_types.text_restorer, kind[1:]))
+        whole = tuple if kind[0] == "tuple of" else list
+        return lambda fields: whole([make(field) for make, field in zip(makes, fields, strict=True)]), len(makes)
+    make_one = value_types.text_restorer(kind)
+    return lambda fields: make_one(fields[0]), 1

@@ -1,20 +1,37 @@
-"""JSON Lines readers that produce Python values or, for objects, lossless record batches.
+"""JSON Lines: Python values or lossless record batches on input, and one object per pair on output.
 
 Each value is one line, so any byte range can be read independently. Blank lines are skipped. Invalid JSON raises
 BadInput.
 """
 
+from __future__ import annotations
+
 import json
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, BinaryIO, Literal
 
 import msgspec
-import pyarrow as pa
 
-from jobrunner.formats.lines import BatchReader, LineReader
-from jobrunner.formats.values.batches import NoColumns, batches_of
+from jobrunner.formats.inputs import (
+    ByteRange,
+    RecordReader,
+)
+from jobrunner.formats.lazy import pa, value_batches, value_types
+from jobrunner.formats.lines import BatchReader, LineFormat, LineReader, check_column_types, split_lines
+from jobrunner.formats.outputs import (
+    BadOutput,
+    OutputFormat,
+    RecordWriter,
+    StoredPart,
+    refuse_input_options,
+)
+from jobrunner.formats.text import (
+    NotingWriter,
+    json_default,
+    recorded_types,
+)
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.formats import JsonLines
+from jobrunner.spec.column_types import ColumnType
 from jobrunner.storage.partition_columns import file_columns
 
 _decode_json = msgspec.json.Decoder().decode
@@ -22,10 +39,46 @@ _BLANK = " \t\r"  # JSON whitespace, except newline.
 _EXACT = 1 << 53  # A float represents every integer up to this one exactly.
 
 
-class JsonReader(LineReader):
-    """A reader of lists of JSON values. Set `shape` before reading."""
+class JsonLines(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
+    """One JSON value per line.
 
-    shape = JsonLines()
+    `types` (input only) fixes the type of all numbers in a column, at any depth: {"price": "float64"} reads 10 as 10.0.
+    """
+
+    types: dict[str, Literal["int64", "float64"]] = {}
+    encoding: str = ""
+
+    extension = ".jsonl"
+    is_text = has_line_per_record = True
+
+    def __post_init__(self) -> None:
+        check_column_types("JsonLines", self.types)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return (JsonBatchReader if byte_range.context.batches else JsonReader)(stream, byte_range, self)
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return JsonWriter(stream)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _json_pairs(split_lines(part.blocks()), recorded_types(part))
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self)
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        return "json"
+
+    def reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
+
+
+class JsonReader(LineReader):
+    """A reader of lists of JSON values. It adds partition columns itself, since each object may override them."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: JsonLines) -> None:
+        super().__init__(stream, byte_range, shape.encoding)
+        self.shape = shape
 
     def position(self, record: int) -> RecordPosition:
         numbers = [number for number, text in enumerate(self._data.split(b"\n")) if text.strip(_BLANK.encode())]
@@ -33,7 +86,7 @@ class JsonReader(LineReader):
 
     def _decode(self, data: bytes) -> list[Any]:
         values = self._values(data)
-        if columns := file_columns(self.file):
+        if self._range.context.partitioned and (columns := file_columns(self._range.file)):
             values = [{**columns, **value} if type(value) is dict else value for value in values]
         for name, kind in self.shape.types.items():
             for number, value in enumerate(values):
@@ -84,9 +137,39 @@ class JsonBatchReader(JsonReader, BatchReader):
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         self._before = 0
         try:
-            for batch in batches_of(self._decode(data)):
+            for batch in value_batches.batches_of(self._decode(data)):
                 yield batch
                 self._before += len(batch)
-        except NoColumns as error:
+        except value_batches.NoColumns as error:
             help = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
             raise self._bad(0, f"at or after this line: {error}; {help}").as_fatal() from error
+
+
+class JsonWriter(NotingWriter):
+    """A writer of one JSON object per pair: {"key": ..., "value": ...}."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        super().__init__(file, value_types.Notes(blank=False))
+
+    def _form(self, key: Any, value: Any) -> bytes:
+        try:
+            pair = {"key": key, "value": value}
+            return json.dumps(pair, ensure_ascii=False, default=json_default, allow_nan=False).encode() + b"\n"
+        except UnicodeEncodeError as error:
+            raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
+        except (TypeError, ValueError, RecursionError) as error:
+            reason = "JSON has no NaN or infinity; use None" if "Out of range float" in str(error) else error
+            raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {reason}") from error
+
+    def _write_chunk(self, forms: list[bytes]) -> None:
+        self._file.write(b"".join(forms))
+
+
+def _json_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
+    make_key, make_value = (value_types.restorer(kind, value_types.FROM_JSON) or _same for kind in types)
+    for pair in map(json.loads, lines):
+        yield make_key(pair["key"]), make_value(pair["value"])
+
+
+def _same(value: Any) -> Any:
+    return value

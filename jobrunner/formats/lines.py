@@ -4,79 +4,99 @@ A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A lin
 starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
 and encodings.
 
-The same bytes and ranges always produce the same lists, even if the store returns short reads. A file that has changed
-since the job was planned raises InputChanged; this is checked before and after each range.
+The same bytes and ranges always produce the same lists, even if the store returns short reads.
 """
 
+from __future__ import annotations
+
 import re
-from collections.abc import Callable, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import chain
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, ClassVar, cast
 
-import numpy as np
-import pyarrow as pa
+import msgspec
 
-from jobrunner.arrow import number_column
-from jobrunner.errors import BadInput, TaskError
-from jobrunner.formats.encoding import ENDLESS, TextFile, open_text
-from jobrunner.formats.sniff import HEAD_BYTES
+from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, TextFile, check_encoding, open_text, recognise
+from jobrunner.formats.inputs import (
+    BadRecord,
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    RecordReader,
+    changed,
+    is_archive,
+    refuse_files,
+    wrongly_split,
+)
+from jobrunner.formats.lazy import arrow, np, pa
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import UNDECODABLE
-from jobrunner.spec.plan_values import UNSIZED, InputFile, Piece
-from jobrunner.storage.filesystem import open_input, read_exactly, stat_input
+from jobrunner.spec.plan_values import UNSIZED, InputFile
+from jobrunner.storage.filesystem import read_exactly
 from jobrunner.storage.urls import shown_url
 
 BLOCK_BYTES = 1 << 20
 
-_MUST_NOT = "inputs must not change while the job runs"
-
-
-class InputChanged(TaskError):
-    """An input file has changed since the job was planned, which fails the job. Has the field `url`."""
-
-
-class BadRecord(BadInput):
-    """An unreadable record that does not affect the records around it. Adds the field `reason`."""
-
-    def as_fatal(self) -> BadInput:
-        """Return an equivalent error that fails the job, for a record that cannot be skipped."""
-        return BadInput(self.message, url=self.fields["url"], offset=self.fields["offset"])
-
-
-# Callback for a skipped record. Receives its position, its text and the reason.
-SkipRecord = Callable[[RecordPosition, str, str], None]
 SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
 
 
-class LineReader:
-    """A reader of non-empty lists of lines. `position` and `url` refer to the most recently yielded list.
+class LineFormat(FileInputFormat):
+    """Base class of the built-in line-based formats, which are structs with the field `encoding`."""
+
+    __slots__ = ()
+    decompress: ClassVar[bool] = False  # LineReader detects compression by content, not only by extension.
+    description: ClassVar[str] = "lines of text, which may be compressed, one file each"
+    encoding: str
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return not recognise(head, file.url, encoding=self.encoding).whole
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        if foreign := recognise(head, file.url, encoding=self.encoding).foreign:
+            raise ValueError(foreign)
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        encoding = self.encoding or context.encoding
+        check_encoding("encoding" if self.encoding else "input.encoding", encoding)
+        archives = [f"{shown_url(file.url)} is an archive: unpack it" for file in files if is_archive(file.url)]
+        refuse_files(archives, self.description)
+        return FileInputFormat.check_files(msgspec.structs.replace(cast(Any, self), encoding=encoding), files, context)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {}
+
+    def count_line_ends(self, data: bytes, before: bytes) -> int:
+        """Count the line terminators in `data`. `before` is the preceding byte."""
+        return data.count(b"\n")
+
+
+def check_column_types(word: str, types: dict[str, Any]) -> None:
+    """Raise SpecError unless the `types` option of a format has only numeric types."""
+    for name, kind in types.items():
+        if kind not in ("int64", "float64"):
+            raise SpecError(f"{word}: found type {kind!r} of column {name!r}, allowed: int64 or float64")
+
+
+class LineReader(RecordReader):
+    """A reader of non-empty lists of lines. `position` refers to the most recently yielded list.
 
     Iteration raises InputChanged, BadInput, OSError. Subclasses override `_decode` to parse lines into other records.
     """
 
-    def __init__(
-        self,
-        inputs: Sequence[InputFile],
-        pieces: Sequence[Piece],
-        *,
-        errors: str,
-        line_bytes_max: int,
-        counters: MutableMapping[str, int],
-        encoding: str = "",
-    ) -> None:
-        """`errors` is "replace", "strict" or "surrogateescape". Undecodable lines are counted in `counters`."""
-        self.url = ""  # The file being read.
-        self._inputs, self._pieces = inputs, pieces
-        self._errors, self._line_bytes_max, self._counters = errors, line_bytes_max, counters
-        self._encoding = encoding
-        self.file: InputFile  # The file at `url`.
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, encoding: str = "") -> None:
+        """`encoding` overrides that of the context. Undecodable lines are counted in the context's counters."""
+        context = byte_range.context
+        self.url = byte_range.file.url
+        self._stream, self._range = stream, byte_range
+        self._errors, self._line_bytes_max, self._counters = context.errors, context.line_bytes_max, context.counters
+        self._encoding = encoding or context.encoding
         self._text: TextFile
         self._data = b""  # The block of complete lines being decoded.
         self._offset = 0  # File offset of `_data`.
         self._progress: Any = None  # A subclass's mutable parser state, as one copyable value.
-        self.skip_record: SkipRecord | None = None  # If None, bad records raise BadRecord.
+        self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self._decode_blocks(lambda data: [self._decode(data)])
@@ -91,8 +111,8 @@ class LineReader:
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
         """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
         if self.skip_record is None:
-            return chain.from_iterable(map(decode, self._read_pieces()))
-        return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_pieces())
+            return chain.from_iterable(map(decode, self._read_range()))
+        return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_range())
 
     def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
         """Decode a block, bisecting it to isolate and skip bad records.
@@ -137,37 +157,28 @@ class LineReader:
         ends = [match.end() for match in re.finditer(b"\n", data)]
         return ends if data.endswith(b"\n") else [*ends, len(data)]
 
-    def _read_pieces(self) -> Iterator[bytes]:
-        for piece in self._pieces:
-            planned = self._inputs[piece.file]
-            self.file, self.url = planned, planned.url
-            if piece.length == 0:
-                check_unchanged(planned)
-                continue
-            with open_planned(planned) as file:
-                for data in self._whole_lines(*self._open(file, planned, piece)):
-                    self._data = data
-                    yield data
-                    self._offset += len(data)
-            check_unchanged(planned)
+    def _read_range(self) -> Iterator[bytes]:
+        for data in self._whole_lines(*self._open()):
+            self._data = data
+            yield data
+            self._offset += len(data)
 
-    def _open(self, file: BinaryIO, planned: InputFile, piece: Piece) -> tuple[BinaryIO, int, int, int]:
-        """Return the text stream, its size, and the offset range in which the piece's lines start. Raises BadInput."""
-        end = piece.start + piece.length
-        if piece.start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
+    def _open(self) -> tuple[BinaryIO, int, int, int]:
+        """Return the text stream, its size, and the offset range in which its lines start. Raises BadInput."""
+        file, size, start, end = self._stream, self._range.file.bytes, self._range.start, self._range.end
+        if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
             self._text = TextFile(file)
-            return file, planned.bytes, piece.start, end
-        known = piece.start == 0 and planned.bytes != UNSIZED
-        ahead_bytes = min(planned.bytes, max(HEAD_BYTES, self._block_bytes())) if known else HEAD_BYTES
+            return file, size, start, end
+        known = start == 0 and size != UNSIZED
+        ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes())) if known else HEAD_BYTES
         self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
         if self._text.foreign:
             raise BadInput(f"{shown_url(self.url)}: found {self._text.foreign}", url=self.url, offset=0)
-        if self._text.whole or planned.bytes == UNSIZED:
-            if piece.length < planned.bytes:
-                what = "can only be read from its start, but was split during planning"
-                raise BadInput(f"{shown_url(self.url)} {what}: increase input.split_bytes", url=self.url, offset=0)
+        if self._text.whole or size == UNSIZED:
+            if end - start < size:
+                raise wrongly_split(self.url)
             return self._text.file, ENDLESS, 0, ENDLESS
-        return file, planned.bytes, piece.start, max(end, self._text.first + 1)
+        return file, size, start, max(end, self._text.first + 1)
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield the lines that start in [start, end) in blocks, and set `_offset` to the first line's offset."""
@@ -289,38 +300,14 @@ class LineReader:
         return self._text.replace(data) if self._errors == "replace" else text
 
 
-def check_unchanged(planned: InputFile) -> None:
-    """Raise InputChanged if the file has changed. Metadata that the store lacks (-1, "") is not compared."""
-    try:
-        now = stat_input(planned.url)
-    except FileNotFoundError as error:
-        raise changed(planned.url, "is gone", is_missing=True) from error
-    if now.bytes != planned.bytes and planned.bytes != UNSIZED:
-        raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
-    if now.etag != planned.etag and now.etag and planned.etag:
-        raise changed(planned.url, f"had etag {planned.etag} and has {now.etag}")
-    if now.mtime_ns != planned.mtime_ns and -1 not in (now.mtime_ns, planned.mtime_ns):
-        raise changed(planned.url, "was written again")
-
-
-@contextmanager
-def open_planned(planned: InputFile) -> Iterator[BinaryIO]:
-    """Open an input file. Raises InputChanged if it has changed, or OSError with the filename set."""
-    check_unchanged(planned)
-    try:
-        opened = open_input(planned.url)
-    except FileNotFoundError as error:
-        raise changed(planned.url, "is gone", is_missing=True) from error
-    with opened as file:
-        try:
-            yield file
-        except OSError as error:
-            error.filename = error.filename or planned.url
-            raise
-
-
-def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
-    return InputChanged(f"{url}: {how}; {_MUST_NOT}", url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)
+def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield lines without their terminator. Only \\n terminates a line."""
+    held = b""
+    for data in blocks:
+        *lines, held = (held + data).split(b"\n")
+        yield from lines
+    if held:
+        yield held
 
 
 # --- record batches ---
@@ -376,7 +363,7 @@ def lines_column(data: bytes) -> pa.Array:
     cuts = np.empty(2 * len(ends) + 1, np.int32)  # Offsets of alternating lines and terminators.
     cuts[0], cuts[1::2], cuts[2::2] = 0, ends, np.minimum(ends + 1, len(data))
     parts = pa.Array.from_buffers(pa.string(), 2 * len(ends), [None, pa.py_buffer(cuts), pa.py_buffer(data)])
-    return parts.take(number_column(np.arange(0, 2 * len(ends), 2)))
+    return parts.take(arrow.number_column(np.arange(0, 2 * len(ends), 2)))
 
 
 def count_lines(data: bytes) -> int:

@@ -1,38 +1,103 @@
-"""Parquet reader that produces dicts or record batches.
+"""Parquet: dicts or record batches on input, and the columns `key` and `value` on output.
 
 A row group belongs to the byte range that contains its first byte, so a file with several row groups is read in
 parallel. Spark and Impala timestamps (INT96) are read as microseconds, because Arrow's nanoseconds cover only the years
 1677 to 2262.
 """
 
-from collections.abc import Iterator, Sequence
-from typing import Any
+from __future__ import annotations
 
-import pyarrow as pa
-import pyarrow.parquet
+import json
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Literal
 
-from jobrunner.arrow import NoPythonValue, in_microseconds, python_values
-from jobrunner.errors import BadInput
-from jobrunner.formats.lines import check_unchanged, open_planned
+import msgspec
+
+from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.inputs import (
+    ByteRange,
+    NoRows,
+    RecordReader,
+    SeekingFormat,
+    rows_of,
+)
+from jobrunner.formats.lazy import arrow, pa, pq
+from jobrunner.formats.outputs import (
+    BadOutput,
+    OutputFormat,
+    RecordWriter,
+    StoredPart,
+    refuse_input_options,
+)
+from jobrunner.formats.tables import TableWriter, read_pairs
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.formats import Parquet
-from jobrunner.spec.plan_values import InputFile, Piece
+from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.partition_columns import file_columns
 
 BATCH_ROWS = 1 << 17
 _HELP = "Parquet(nanoseconds='drop') truncates such times, Parquet(columns=...) omits columns"
+_DUPLICATE_HELP = "rename one, omit both with Parquet(columns=...), or read them by position in a @batch function"
 
 
-class ParquetReader:
+class Parquet(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
+    """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
+
+    Python times have microsecond precision, so per-record functions fail on nanosecond values. With
+    `nanoseconds="drop"`, all functions receive microseconds.
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
+
+    extension = ".parquet"
+    has_large_blocks = True
+    preload = ("pyarrow.parquet",)
+
+    def __post_init__(self) -> None:
+        if self.nanoseconds not in ("fail", "drop"):
+            raise SpecError(f"Parquet: found nanoseconds {self.nanoseconds!r}, allowed: fail or drop")
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return ParquetReader(stream, byte_range, self)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {name: "string" for name in file_columns(file) if not self.columns or name in self.columns}
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return ParquetWriter(stream, schema)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return read_pairs(part, lambda file: pq.ParquetFile(file).iter_batches())
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self)
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        return "parquet"
+
+    def reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_parquet('{parts}')") or polars.read_parquet('{parts}')"""
+
+
+class ParquetWriter(TableWriter):
+    def _new_writer(self, schema: pa.Schema) -> Any:
+        if "timedelta" in json.dumps(self._types):
+            raise BadOutput("Parquet has no type for a timedelta: use its total_seconds()")
+        try:
+            return pq.ParquetWriter(self._file, schema)
+        except pa.ArrowException as error:
+            raise BadOutput(f"Parquet has no type for pairs of {', '.join(map(str, schema.types))}: {error}") from error
+
+
+class ParquetReader(RecordReader):
     """A reader of lists of dicts or record batches. `position` refers to the current row group."""
 
-    def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], shape: Parquet) -> None:
-        self.url = ""
-        self.file: InputFile  # The file at `url`.
-        self._inputs, self._pieces = inputs, pieces
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: Parquet) -> None:
+        self.file, self.url = byte_range.file, byte_range.file.url
+        self._stream, self._range = stream, byte_range
         self._columns = list(shape.columns) or None
         self._drops = shape.nanoseconds == "drop"
-        self._offset = 0
+        self._offset = byte_range.start
 
     def __iter__(self) -> Iterator[list[Any]]:
         return map(self._rows, self._read(BATCH_ROWS // 16))
@@ -46,37 +111,19 @@ class ParquetReader:
         return RecordPosition(self.url, self._offset)
 
     def _rows(self, batch: pa.RecordBatch) -> list[Any]:
-        if not batch.num_columns:
-            return [{} for _ in range(len(batch))]
-        if repeated := _repeated_name(list(batch.schema)):
-            raise self._bad(
-                f"has two columns named {repeated}, and a row can hold only one; rename one, omit both with "
-                "Parquet(columns=...), or read them by position in a @batch function"
-            )
-        columns = []
-        for name, column in zip(batch.schema.names, batch.columns, strict=True):
-            try:
-                columns.append(python_values(column))
-            except NoPythonValue as error:
-                raise self._bad(f"column {name}: {error}; {_HELP}") from error
-        return [dict(zip(batch.schema.names, row, strict=True)) for row in zip(*columns, strict=True)]
+        try:
+            return rows_of(batch)
+        except NoRows as error:
+            raise self._bad(f"{error}; {_DUPLICATE_HELP if error.fields['is_duplicate'] else _HELP}") from error
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
-        for piece in self._pieces:
-            planned = self._inputs[piece.file]
-            self.file, self.url, self._offset = planned, planned.url, piece.start
-            if piece.length:
-                with open_planned(planned) as file:
-                    yield from self._row_groups(file, piece, rows)
-            check_unchanged(planned)
-
-    def _row_groups(self, file: Any, piece: Piece, rows: int) -> Iterator[pa.RecordBatch]:
+        file = self._stream
         try:
-            source = pa.parquet.ParquetFile(file, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
+            source = pq.ParquetFile(file, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
             columns = self._columns_of(source.schema_arrow.names)
             for number in range(source.metadata.num_row_groups):
                 self._offset = _first_byte(source.metadata.row_group(number))
-                if piece.start <= self._offset < piece.start + piece.length:
+                if self._range.start <= self._offset < self._range.end:
                     self._check_int96(file, source, number)
                     batches = source.iter_batches(rows, [number], columns, use_threads=False)
                     yield from map(self._dropped, filter(len, batches))
@@ -90,7 +137,7 @@ class ParquetReader:
         leaves = (source.schema.column(leaf) for leaf in range(len(source.schema)))
         names = [leaf.path for leaf in leaves if leaf.physical_type == "INT96" and self._wants(leaf.path)]
         for name in [] if self._drops else names:
-            exact = pa.parquet.ParquetFile(file).read_row_group(number, [name], use_threads=False)
+            exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
             coarse = source.read_row_group(number, [name], use_threads=False)
             for fine, micros in zip(_numbers(exact), _numbers(coarse), strict=True):
                 if (fine != micros * 1_000).any():  # Both overflow in the same way.
@@ -100,7 +147,7 @@ class ParquetReader:
         """Truncate times to microseconds if `nanoseconds="drop"` is set."""
         if not self._drops:
             return batch
-        columns = [column.cast(in_microseconds(column.type), safe=False) for column in batch.columns]
+        columns = [column.cast(arrow.in_microseconds(column.type), safe=False) for column in batch.columns]
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
 
     def _wants(self, path: str) -> bool:
@@ -117,18 +164,6 @@ class ParquetReader:
                 f"{self.url}: has no column {', '.join(missing)} (it has {', '.join(names)})", url=self.url, offset=0
             )
         return None if self._columns is None else [name for name in self._columns if name in names]
-
-
-def _repeated_name(fields: list[Any]) -> str:
-    """Return the first duplicate field name at any depth, quoted, or ""."""
-    names = set()
-    for field in fields:
-        if field.name in names:
-            return repr(field.name)
-        names.add(field.name)
-        if inner := _repeated_name([field.type.field(number) for number in range(field.type.num_fields)]):
-            return f"{inner} in {field.name!r}"
-    return ""
 
 
 def _numbers(table: Any) -> Iterator[Any]:

@@ -1,4 +1,4 @@
-"""Reader for the (key, value) pairs of Hadoop SequenceFiles.
+"""Hadoop SequenceFiles, read as (key, value) pairs.
 
     header        key and value classes, codec, a sync marker of 16 random bytes
     segments      records, or one compressed block of records, separated by ff ff ff ff and the sync marker
@@ -7,17 +7,24 @@ A segment belongs to the byte range in which it starts, so several map tasks can
 SequenceFile.Reader, format version 6.
 """
 
+from __future__ import annotations
+
 import io
 import struct
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, BinaryIO, cast
+from collections.abc import Callable, Iterator
+from typing import Any, BinaryIO
 
 import msgspec
 
 from jobrunner.errors import BadInput
-from jobrunner.formats.lines import check_unchanged, open_planned
+from jobrunner.formats.inputs import (
+    ByteRange,
+    RecordReader,
+    SeekingFormat,
+)
+from jobrunner.formats.lazy import arrow, compression, pa
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.plan_values import InputFile, Piece
+from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.urls import shown_url
 
 MAGIC = b"SEQ\x06"
@@ -32,6 +39,28 @@ _CODECS = {
 }  # fmt: skip
 
 
+class SequenceFile(msgspec.Struct, SeekingFormat, frozen=True):
+    """Input only: pairs of Hadoop's Text, numbers, BytesWritable and NullWritable."""
+
+    head_bytes = 4_096  # Enough for the header, including its class names.
+    description = "SequenceFiles"
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return SequenceReader(stream, byte_range)
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        try:
+            header = read_header(io.BytesIO(head))
+        except (EOFError, ValueError, struct.error) as error:
+            raise ValueError(f"not a SequenceFile: {error}") from error
+        for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, _CODECS)):
+            if name and name not in allowed:
+                raise ValueError(f"a SequenceFile with {name}; supported: {', '.join(allowed)}")
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {}
+
+
 class SequenceHeader(msgspec.Struct, frozen=True):
     """A SequenceFile header. Class and codec names omit the package."""
 
@@ -43,12 +72,12 @@ class SequenceHeader(msgspec.Struct, frozen=True):
     end: int  # Offset of the first record.
 
 
-class SequenceReader:
+class SequenceReader(RecordReader):
     """A reader of lists of pairs or record batches. `position` refers to the current segment."""
 
-    def __init__(self, inputs: Sequence[InputFile], pieces: Sequence[Piece], *, line_bytes_max: int) -> None:
-        self.url = ""
-        self._inputs, self._pieces, self._bytes_max = inputs, pieces, line_bytes_max
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange) -> None:
+        self.url = byte_range.file.url
+        self._stream, self._range, self._bytes_max = stream, byte_range, byte_range.context.line_bytes_max
         self._segment = 0
 
     def position(self, record: int) -> RecordPosition:
@@ -56,28 +85,15 @@ class SequenceReader:
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield lists of pairs. Raises InputChanged, BadInput, BadCompression, OSError."""
-        for piece in self._pieces:
-            planned = self._inputs[piece.file]
-            self.url, self._segment = planned.url, 0
-            if piece.length:
-                with open_planned(planned) as opened:
-                    file = io.BufferedReader(cast(Any, opened), _BUFFER_BYTES)
-                    try:
-                        yield from self._read(file, piece)
-                    except (EOFError, ValueError, struct.error) as error:
-                        raise self._bad(f"corrupt or truncated: {error}") from error
-                    finally:
-                        file.detach()
-            check_unchanged(planned)
+        try:
+            yield from self._read(self._stream)
+        except (EOFError, ValueError, struct.error) as error:
+            raise self._bad(f"corrupt or truncated: {error}") from error
 
     def batches(self) -> Iterator[Any]:
         """Yield non-empty record batches with the columns `key` and `value`."""
-        import pyarrow as pa
-
-        from jobrunner.arrow import text_column
-
         kinds = {
-            str: text_column,
+            str: arrow.text_column,
             int: pa.array,
             float: pa.array,
             bool: pa.array,
@@ -88,19 +104,19 @@ class SequenceReader:
             columns = [[pair[i] for pair in pairs] for i in range(2)]
             yield pa.record_batch([kinds[type(column[0])](column) for column in columns], ["key", "value"])
 
-    def _read(self, file: io.BufferedReader, piece: Piece) -> Iterator[list[Any]]:
-        header = read_header(cast(BinaryIO, file))
+    def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
+        header = read_header(file)
         read_key, read_value = (self._reader(name) for name in (header.key, header.value))
-        if piece.start > 0 and not self._find_segment(file, header, piece):
+        if self._range.start > 0 and not self._find_segment(file, header):
             return
         unpack = self._unpacker(header)
         segments = _blocks if header.blocks else _records
-        for keys, values in segments(file, header, piece.start + piece.length, self, unpack):
+        for keys, values in segments(file, header, self._range.end, self, unpack):
             yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
 
-    def _find_segment(self, file: io.BufferedReader, header: SequenceHeader, piece: Piece) -> bool:
+    def _find_segment(self, file: BinaryIO, header: SequenceHeader) -> bool:
         """Seek to the first segment that starts in the byte range. Return False if there is none."""
-        wanted, at, end = _ESCAPE + header.mark, max(piece.start, header.end), piece.start + piece.length
+        wanted, at, end = _ESCAPE + header.mark, max(self._range.start, header.end), self._range.end
         file.seek(at)
         held = b""
         while at - len(held) < end:
@@ -127,12 +143,10 @@ class SequenceReader:
             return bytes
         if header.codec not in _CODECS:
             raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(_CODECS)}")
-        from jobrunner.storage.compression import DecompressedFile
-
         kind, url = _CODECS[header.codec], self.url
-        return lambda data: DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
+        return lambda data: compression.DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
 
-    def take(self, file: io.BufferedReader, size: int) -> bytes:
+    def take(self, file: BinaryIO, size: int) -> bytes:
         """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
         if size < 0:
             raise ValueError(f"invalid length {size}")
@@ -155,7 +169,7 @@ _Segments = Iterator[tuple[list[bytes], list[bytes]]]
 
 
 def _records(
-    file: io.BufferedReader, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
+    file: BinaryIO, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
 ) -> _Segments:
     """Yield keys and values up to the first segment that starts at or after `end`."""
     keys: list[bytes] = []
@@ -183,7 +197,7 @@ def _records(
 
 
 def _blocks(
-    file: io.BufferedReader, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
+    file: BinaryIO, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
 ) -> _Segments:
     """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
     while head := file.read(_INT.size):
@@ -200,7 +214,7 @@ def _blocks(
             yield _cut(parts[1], parts[0], count), _cut(parts[3], parts[2], count)
 
 
-def _check_mark(file: io.BufferedReader, header: SequenceHeader) -> None:
+def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:
     if file.read(_MARK_BYTES) != header.mark:
         raise ValueError("sync marker does not match the header")
 
@@ -229,18 +243,6 @@ def read_header(file: BinaryIO) -> SequenceHeader:
     if len(mark) < _MARK_BYTES:
         raise EOFError("unexpected end of file in the header")
     return SequenceHeader(key, value, bool(blocks), codec, mark, file.tell())
-
-
-def refusal(head: bytes) -> str:
-    """Return the reason why a file with these first bytes is unreadable, or "" if its header is supported."""
-    try:
-        header = read_header(io.BytesIO(head))
-    except (EOFError, ValueError, struct.error) as error:
-        return f"not a SequenceFile: {error}"
-    for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, _CODECS)):
-        if name and name not in allowed:
-            return f"a SequenceFile with {name}; supported: {', '.join(allowed)}"
-    return ""
 
 
 def _last_name(file: BinaryIO) -> str:

@@ -1,4 +1,4 @@
-r"""Text writer: one UTF-8 line `key<TAB>value` per pair.
+r"""Plain text: one record per line on input, and one UTF-8 line `key<TAB>value` per pair on output.
 
     str      unchanged, except \t \n \r \\ for tab, newline, CR and backslash
     None     empty
@@ -12,29 +12,38 @@ Input bytes that were not valid UTF-8 are written back unchanged. Other lone sur
 become \udNNN.
 """
 
+from __future__ import annotations
+
 import json
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, time
 from decimal import Decimal
 from itertools import chain, islice
 from typing import Any, BinaryIO
 
-import pyarrow as pa
-import pyarrow.compute as pc
+import msgspec
 
-from jobrunner.arrow import NUMPY, NoPythonValue, from_numpy, text_scalar
-from jobrunner.errors import TaskError
-from jobrunner.formats.values.object_reuse import (
-    copy_containers,
-    describe_non_pair,
-    is_immutable_pair,
-    take_until_mutable,
+from jobrunner.formats.inputs import (
+    ByteRange,
+    RecordReader,
 )
-from jobrunner.formats.values.types import Notes, plain_value
+from jobrunner.formats.lazy import arrow, np, object_reuse, pa, pa_csv, pc, value_types
+from jobrunner.formats.lines import BatchReader, LineFormat, LineReader, split_lines
+from jobrunner.formats.outputs import (
+    CHUNK_PAIRS,
+    BadOutput,
+    ChunkedWriter,
+    FileStats,
+    OutputFormat,
+    RecordWriter,
+    StoredPart,
+    as_pair,
+    refuse_input_options,
+)
+from jobrunner.spec.column_types import ColumnType
 
-_CHUNK = 4_096
 _SPECIAL = re.compile(r"[\t\n\r\\]")
 _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
 _ESCAPED = re.compile(r"\\([tnr\\])")
@@ -43,63 +52,155 @@ _BYTES = [chr(i) if 32 <= i < 127 and i != 92 else "\\\\" if i == 92 else f"\\x{
 _PLAIN = {str, int}
 
 
-class BadOutput(TaskError):
-    """A pair that cannot be written. The field `value` holds its truncated repr."""
+class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
+    """Lines on input, and `key<TAB>value` on output.
+
+    `encoding` applies to input; "" selects the setting `input.encoding`.
+    """
+
+    encoding: str = ""
+
+    extension = ".txt"
+    is_text = has_line_per_record = True
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return (BatchReader if byte_range.context.batches else LineReader)(stream, byte_range, self.encoding)
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return TextWriter(stream)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _text_pairs(split_lines(part.blocks()), recorded_types(part) if part.types else ("str", "str"))
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self)
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        import pyarrow.dataset
+
+        parse = pa_csv.ParseOptions(delimiter="\t", quote_char=False)
+        return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(column_names=["key", "value"]))
 
 
-class TextWriter:
-    """A writer of pairs to a binary file, which the caller closes. `records` and `bytes` count the output."""
+class Lines(msgspec.Struct, OutputFormat, frozen=True):
+    """Output only: one line per pair, with the key and value concatenated verbatim."""
 
-    schema = ""
+    extension = ".txt"
+    is_text = has_line_per_record = True
 
-    def __init__(self, file: BinaryIO) -> None:
-        self.records = 0
-        self.bytes = 0
-        self._file = file
-        self._notes = Notes()
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return LinesWriter(stream)
 
-    @property
-    def types(self) -> str:
-        """The key and value types as JSON, for readers."""
-        return self._notes.encoded()
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        raise part.unreadable("its lines do not mark the end of the key; read lines()")
 
-    def write_pairs(self, pairs: Iterable[Any]) -> None:
-        """Write (key, value) pairs (tuples or lists) in order. Raises BadOutput, OSError."""
-        source = iter(pairs)
-        while chunk := take_until_mutable(source, _CHUNK):
-            self._write(_fast(chunk) or "".join(map(_line, chunk)), len(chunk))
-            self._notes.add(*zip(*chunk, strict=True))
-            if not is_immutable_pair(chunk[-1]):
-                break
-        # Values may be mutable from here on, so format each pair before advancing the iterator.
-        while some := [(_line(pair), copy_containers(pair)) for pair in islice(source, _CHUNK)]:
-            self._write("".join([line for line, _ in some]), len(some))
+    def dataset_format(self, types: list[Any]) -> Any:
+        return Text().dataset_format(types)
+
+
+class NotingWriter(ChunkedWriter):
+    """A writer that records key and value types, because its format loses them."""
+
+    def __init__(self, stream: BinaryIO, notes: value_types.Notes) -> None:
+        super().__init__(stream)
+        self._notes = notes
+
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        source, count, copy = iter(pairs), 0, object_reuse.copy_containers
+        while some := [(self._form(*as_pair(pair)), copy(pair)) for pair in islice(source, CHUNK_PAIRS)]:
+            self._write_chunk([form for form, _ in some])
             self._notes.add(*zip(*[pair for _, pair in some], strict=True))
+            count += len(some)
+        return count
 
-    def _write(self, text: str, records: int) -> None:
-        data = encode_text(text)
-        self._file.write(data)
-        self.records += records
-        self.bytes += len(data)
+    def close(self) -> FileStats:
+        return FileStats(types=self._notes.encoded())
+
+
+def recorded_types(part: StoredPart) -> list[Any]:
+    """Return the types that a NotingWriter recorded for a part. Raises SpecError if they are missing or ambiguous."""
+    if not part.types:
+        raise part.unreadable("its manifest records no types; read it with arrow()")
+    if value_types.MIXED in part.types[:2]:
+        column = "keys" if part.types[0] == value_types.MIXED else "values"
+        raise part.unreadable(
+            f"its {column} are of several types, which are ambiguous as text; read lines() or arrow(), or write Parquet"
+        )
+    return part.types
+
+
+class TextWriter(NotingWriter):
+    """A writer of one line `key<TAB>value` per pair."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        super().__init__(stream, value_types.Notes())
+
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        source, count = iter(pairs), 0
+        while chunk := object_reuse.take_until_mutable(source, CHUNK_PAIRS):
+            self._file.write(encode_text(_fast(chunk) or "".join(map(_line, chunk))))
+            self._notes.add(*zip(*chunk, strict=True))
+            count += len(chunk)
+            if not object_reuse.is_immutable_pair(chunk[-1]):
+                break
+        # Values may be mutable from here on, so each pair is formatted before the iterator advances.
+        return count + super().write_pairs(source)
+
+    def _form(self, key: Any, value: Any) -> str:
+        return f"{format_text(key)}\t{format_text(value)}\n"
+
+    def _write_chunk(self, forms: list[str]) -> None:
+        self._file.write(encode_text("".join(forms)))
 
     def write_columns(self, keys: Any, values: Any) -> bool:
-        """Write key and value columns. Return False without writing if the caller must fall back to pairs."""
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
             return False
-        nothing, tab, end = (text_scalar(text) for text in ("", "\t", "\n"))
+        nothing, tab, end = (arrow.text_scalar(text) for text in ("", "\t", "\n"))
         ends = pc.binary_join_element_wise(values.cast(pa.string()), nothing, end)
         lines = pc.binary_join_element_wise(keys, ends, tab)
         data = lines.buffers()[2].to_pybytes()[: lines.view(pa.binary()).total_values_length]
         if data.count(b"\t") != len(keys) or data.count(b"\n") != len(keys) or b"\r" in data or b"\\" in data:
             return False
         self._file.write(data)
-        self.records += len(keys)
-        self.bytes += len(data)
         self._notes.add_types("str", "int", has_blank=data.startswith(b"\t") or b"\n\t" in data)
         return True
 
-    def close(self) -> None:
-        """Do nothing: a text file has no footer."""
+
+class LinesWriter(ChunkedWriter):
+    """A writer of one line per pair: the key followed by the value, without a separator."""
+
+    def close(self) -> FileStats:
+        return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader takes the lines for pairs.
+
+    def _form(self, key: Any, value: Any) -> bytes:
+        line = as_bytes(key) + as_bytes(value)
+        if b"\n" in line:
+            pair = key, value
+            raise BadOutput(f"{pair!r:.200} contains a newline, which output_format = lines cannot escape")
+        return line
+
+    def _write_chunk(self, forms: list[bytes]) -> None:
+        self._file.write(b"\n".join([*forms, b""]))
+
+    def write_columns(self, keys: Any, values: Any) -> bool:
+        columns = [as_binary(column) for column in (keys, values) if not pa.types.is_null(column.type)]
+        if None in columns or not columns:
+            return False
+        empty, end = arrow.binary_scalar(b"", pa.large_binary()), arrow.binary_scalar(b"\n", pa.large_binary())
+        lines = pc.binary_join_element_wise(*[column.cast(pa.large_binary()) for column in columns], end, empty)
+        data = memoryview(lines.buffers()[2])[: int(pc.sum(pc.binary_length(lines)).as_py())]
+        if np.count_nonzero(np.frombuffer(data, np.uint8) == 10) != len(keys):
+            return False  # A value contains a newline. The fallback to pairs reports which one.
+        self._file.write(data)
+        return True
+
+
+def _text_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
+    make_key, make_value = (value_types.text_restorer(kind, unescape=unescaped) for kind in types)
+    for line in lines:
+        # surrogateescape round-trips input bytes that were not valid UTF-8.
+        key, _, value = line.decode("utf-8", "surrogateescape").partition("\t")
+        yield make_key(key), make_value(value)
 
 
 def _fast(pairs: list[Any]) -> str | None:
@@ -123,11 +224,20 @@ def _line(pair: Any) -> str:
     return f"{format_text(key)}\t{format_text(value)}\n"
 
 
-def as_pair(pair: Any) -> tuple[Any, Any]:
-    """Return the key and value. Raises BadOutput for an item that is not a pair."""
-    if not isinstance(pair, tuple | list) or len(pair) != 2:
-        raise BadOutput(describe_non_pair(pair), value=f"{pair!r:.200}")
-    return pair[0], pair[1]
+def as_bytes(value: Any) -> bytes:
+    """Return a key or value as bytes, without escaping strings."""
+    if isinstance(value, bytes):
+        return value
+    if value is None:
+        return b""
+    return encode_text(value if isinstance(value, str) else format_text(value))
+
+
+def as_binary(column: Any) -> Any:
+    """Cast a string or binary column to binary. Return None for other columns."""
+    if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
+        return column.cast(pa.binary())
+    return None
 
 
 def encode_text(text: str) -> bytes:
@@ -161,7 +271,7 @@ def format_text(value: Any) -> str:
         return "".join([_BYTES[byte] for byte in value])
     if isinstance(value, Decimal) and value.is_finite():
         return str(value)
-    if isinstance(value, NUMPY):
+    if isinstance(value, arrow.NUMPY):
         return format_text(without_numpy(value))
     return _json(value)
 
@@ -169,13 +279,13 @@ def format_text(value: Any) -> str:
 def without_numpy(value: Any) -> Any:
     """Convert a numpy scalar or array to a Python value; return other values unchanged. Raises BadOutput."""
     try:
-        return from_numpy(value) if isinstance(value, NUMPY) else value
-    except NoPythonValue as error:
+        return arrow.from_numpy(value) if isinstance(value, arrow.NUMPY) else value
+    except arrow.NoPythonValue as error:
         shown = f"{value!r:.200}"
         raise BadOutput(f"{shown} cannot be written as text: {error}", value=shown) from error
 
 
-def _escape(match: "re.Match[str]") -> str:
+def _escape(match: re.Match[str]) -> str:
     return _ESCAPES[match[0]]
 
 
@@ -214,5 +324,5 @@ def json_default(value: Any) -> Any:
     if isinstance(value, bytes):
         return "".join([_BYTES[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
-        return plain_value(value)
+        return value_types.plain_value(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.errors import SpecError
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import input_format, manifest_entry, output_format
 from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, StageSpec, SubmitJob, check_graph, is_linear
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
-from jobrunner.spec.formats import EXTENSIONS, Csv, JsonLines, Lines, Text
 from jobrunner.spec.job import JobSpec
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
 from jobrunner.spec.settings import Settings
@@ -56,11 +57,13 @@ def _plan_stage_splits(
     roots = [node for node in spec.stages if not node.parents]
     sizes = [max(1, file.bytes) if file.bytes else 0 for file in files]  # Files of unknown size count as 1 byte.
     sources = [file.source for file in files]
+    # An opaque split is a task of its own.
+    groups = [file.source if file.split is None else -1 - number for number, file in enumerate(files)]
     each = []
     for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
         own = [size if node.first_source <= source < end else 0 for size, source in zip(sizes, sources, strict=True)]
         split_bytes, files_max = settings.input.split_bytes, settings.input.split_files_max
-        each.append(plan_splits(own, split_bytes=split_bytes, files_max=files_max, uncut=uncut, sources=sources))
+        each.append(plan_splits(own, split_bytes=split_bytes, files_max=files_max, uncut=uncut, sources=groups))
     splits = each[0] if len(each) == 1 else Splits.pack(split for some in each for split in some)
     return splits, {node.name: len(some) for node, some in zip(roots, each, strict=True)}
 
@@ -224,11 +227,9 @@ def build_plan(
             )
         if spec.has_reduce:
             stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1)
-    formats = {node.output: node.output_format or spec.output_format for node in spec.stages if node.output}
-    outputs = {
-        name: _output(msgspec.structs.replace(spec, output_format=format), output_url, capabilities, compression)
-        for name, format in formats.items()
-    }
+    formats = {one.output: output_format(one.output_format or spec.output_format) for one in spec.stages if one.output}
+    outputs = {name: _output(spec, format, output_url, capabilities, compression) for name, format in formats.items()}
+    entries = tuple(manifest_entry(name, format) for name, format in formats.items())
     return JobPlan(
         job=JobId(spec.job),
         name=spec.name,
@@ -240,7 +241,7 @@ def build_plan(
         stages=stages,
         sources=tuple(sources),
         brings_files=brings_files,
-        output=outputs[MAIN_OUTPUT],
+        output=msgspec.structs.replace(outputs[MAIN_OUTPUT], formats=entries),
         outputs=outputs if len(outputs) > 1 else {},
         attempt=AttemptPlan(
             timeout_ms=settings.attempt.timeout_ms,
@@ -256,14 +257,17 @@ def build_plan(
     )
 
 
-def _output(spec: JobSpec, url: str, capabilities: "StoreCapabilities | None", compression: str) -> OutputPlan:
+def _output(
+    spec: JobSpec, format: OutputFormat, url: str, capabilities: "StoreCapabilities | None", compression: str
+) -> OutputPlan:
     """Build the output plan. Raise SpecError if compression is requested for a format that does not support it."""
-    if compression != "none" and not isinstance(spec.output_format, Text | Lines | Csv | JsonLines):
+    if compression != "none" and not format.is_text:
         raise SpecError(
-            f"output.compression: found {compression} with {spec.output_format}, allowed: only with line-based formats"
+            f"output.compression: found {compression} with {type(format).__name__}, allowed: "
+            "only with line-based formats"
         )
-    extension = EXTENSIONS[type(spec.output_format)] + _COMPRESSED[compression]
-    plan = OutputPlan(url, spec.if_exists, spec.output_format, extension, has_sentinel=True, hides_parts=True,
+    extension = format.extension + _COMPRESSED[compression]
+    plan = OutputPlan(url, spec.if_exists, format, extension, has_sentinel=True, hides_parts=True,
                       is_on_overlay=is_on_overlay(url))  # fmt: skip
     if capabilities is None:
         return plan
@@ -282,7 +286,7 @@ def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
     section = settings.input
     return [
         InputPlan(
-            format=source.format,
+            format=input_format(source.format),
             errors=spec.input_errors,
             line_bytes_max=section.line_bytes_max,
             encoding=section.encoding,

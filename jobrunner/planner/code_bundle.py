@@ -23,6 +23,7 @@ _MOVED_MODULES = {
     "jobrunner.shuffle.decorators": "jobrunner.functions.decorators",
     "jobrunner.shuffle.reducers": "jobrunner.functions.reducers",
     "jobrunner.shuffle.total_order": "jobrunner.functions.total_order",
+    "jobrunner.spec.formats": "jobrunner",
     "jobrunner.worker.context": "jobrunner.functions.context",
     "jobrunner.worker.word_count": "jobrunner.words",
 }
@@ -36,6 +37,8 @@ class StepCode(msgspec.Struct, frozen=True):
     combine: Any = None
     partition: Callable[..., int] | None = None
     maps: tuple[Any, ...] = ()  # One per input, if inputs have different map functions. Overrides `map`.
+    # Of the first step: the job's formats that are not built in, by input index or output name.
+    formats: dict[int | str, Any] = {}
 
     def for_source(self, source: int) -> "StepCode":
         """Return the functions for splits of this input."""

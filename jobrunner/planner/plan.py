@@ -9,7 +9,7 @@ import sys
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, takewhile
 from operator import sub
@@ -18,10 +18,20 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import CorruptData
+from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
 from jobrunner.protocol.client import StageSpec
-from jobrunner.protocol.values import INPUT_PATHS_MAX, InputPath, TaskKind
-from jobrunner.spec.plan_values import CommitPlan, InputFile, InputPlan, OutputPlan, Piece, PlanValue, ShufflePlan
+from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
+from jobrunner.spec.plan_values import (
+    CommitPlan,
+    InputFile,
+    InputPlan,
+    OutputPlan,
+    Piece,
+    PlannedFormat,
+    PlanValue,
+    ShufflePlan,
+)
 from jobrunner.storage.urls import shown_url
 
 _PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size.
@@ -154,6 +164,16 @@ class JobPlan(CommitPlan, frozen=True):
         """Return the input plan for the file with this index."""
         return self.sources[self.inputs[file].source]
 
+    def with_formats(self, convert: Callable[[int | str, PlannedFormat], PlannedFormat]) -> "JobPlan":
+        """Return a copy with converted formats. `convert` also receives the input's index or the output's name."""
+        replace = msgspec.structs.replace
+        return replace(
+            self,
+            sources=tuple(replace(one, format=convert(index, one.format)) for index, one in enumerate(self.sources)),
+            output=replace(self.output, format=convert(MAIN_OUTPUT, self.output.format)),
+            outputs={name: replace(one, format=convert(name, one.format)) for name, one in self.outputs.items()},
+        )
+
     def find_stage(self, name: StageName) -> StagePlan | None:
         """Return a stage, or None for the merge and commit stages that the masters add."""
         return next((stage for stage in self.stages if stage.name == name), None)
@@ -182,7 +202,7 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 def encode_plan(plan: JobPlan) -> bytes:
     """Encode and compress a plan."""
-    return zlib.compress(_encoder.encode(plan), 1)
+    return zlib.compress(_encoder.encode(plan.with_formats(lambda _, format: describe_format(format))), 1)
 
 
 def decode_plan(data: bytes) -> JobPlan:
@@ -220,9 +240,9 @@ def blob_hash(data: bytes) -> Hash:
 def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath, ...]:
     """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
-    Empty files are skipped, because no task opens them.
+    Empty files and opaque splits are skipped, because no task opens them.
     """
-    numbers = [number for number, file in enumerate(files) if file.bytes]
+    numbers = [number for number, file in enumerate(files) if file.bytes and file.split is None]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
     runs = [(directory.split("/"), next(run)) for directory, run in by_directory]
     depth = max((len(parts) for parts, _ in runs), default=0)
@@ -236,7 +256,7 @@ def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath,
     firsts = [first for _, first in runs[:: -(-len(runs) // INPUT_PATHS_MAX) or 1]]
     paths = []
     for first, end in zip(firsts, [*firsts[1:], len(files)], strict=False):
-        urls = [file.url for file in files[first:end] if file.bytes]
+        urls = [file.url for file in files[first:end] if file.bytes and file.split is None]
         pairs = zip(min(urls).split("/"), max(urls).split("/"), strict=False)
         url = "/".join(part for part, _ in takewhile(lambda pair: pair[0] == pair[1], pairs)) or urls[0]
         partitions = splits.reading(first, end) if len(firsts) > 1 else range(len(splits))

@@ -15,10 +15,8 @@ from jobrunner.commit.directory.paths import part_name
 from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.input_formats import BatchSource, RecordSource, open_batches, open_records
-from jobrunner.formats.output_formats import writing
-from jobrunner.formats.record_writers import PairWriter
-from jobrunner.formats.text import TextWriter
+from jobrunner.formats.inputs import RecordReader, open_piece
+from jobrunner.formats.outputs import PartWriter, writing
 from jobrunner.formats.values.batches import NoColumns, batches_of
 from jobrunner.functions.context import SharedSplit, SplitInfo, Task
 from jobrunner.ids import AttemptId
@@ -30,7 +28,7 @@ from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import stopwatch
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece, ShufflePlan
+from jobrunner.spec.plan_values import InputFile, Piece, ShufflePlan
 from jobrunner.storage.urls import is_local, local_path
 
 
@@ -41,8 +39,8 @@ class MapInput(Protocol):
 
     @property
     def bytes(self) -> int: ...
-    def records(self) -> Iterator[RecordSource]: ...
-    def batches(self) -> Iterator[BatchSource]: ...
+    def records(self) -> Iterator[RecordReader]: ...
+    def batches(self) -> Iterator[RecordReader]: ...
     def counters(self, records: int) -> dict[str, int]:
         """Return the input counters, given the number of records read."""
         ...
@@ -60,30 +58,33 @@ class Split:
 
     @property
     def bytes(self) -> int:
-        return sum(piece.length for piece in self._pieces)
+        return sum(piece.length for piece in self._pieces if self._plan.inputs[piece.file].split is None)
 
-    def records(self) -> Iterator[RecordSource]:
-        for piece, input_plan in self._enter_pieces():
-            yield open_records(input_plan, self._plan.inputs, [piece], self._counters, self.bad.unread)
+    def records(self) -> Iterator[RecordReader]:
+        return self._open_pieces(batches=False)
 
-    def batches(self) -> Iterator[BatchSource]:
-        for piece, input_plan in self._enter_pieces():
-            yield open_batches(input_plan, self._plan.inputs, [piece], self._counters, self.bad.unread)
+    def batches(self) -> Iterator[RecordReader]:
+        return self._open_pieces(batches=True)
 
     def counters(self, records: int) -> dict[str, int]:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
 
-    def _enter_pieces(self) -> Iterator[tuple[Piece, InputPlan]]:
-        """Yield each chunk with its file's plan, after setting `task().split` and the bad-record policy."""
+    def _open_pieces(self, *, batches: bool) -> Iterator[RecordReader]:
+        """Open each chunk, after setting `task().split` and the bad-record policy."""
+        files, task = self._plan.inputs, self._task
         for piece in self._pieces:
-            self._task.split = split_info(self._plan.inputs, piece)
-            input_plan = self.bad.plan = self._plan.input_of(piece.file)
-            yield piece, input_plan
+            task.split = split_info(files, piece)
+            plan = self.bad.plan = self._plan.input_of(piece.file)
+            yield open_piece(
+                plan, files, piece, self._counters, self.bad.unread, batches=batches, progress=task.progress
+            )
 
 
 def split_info(files: Sequence[InputFile], piece: Piece) -> SplitInfo:
     """Return the `task().split` value for a chunk."""
     url = files[piece.file].url
+    if files[piece.file].split is not None:
+        return SplitInfo(url, 0, 0)
     return SplitInfo(local_path(url) if is_local(url) else url, piece.start, piece.length)
 
 
@@ -95,34 +96,25 @@ class StepOutput:
     def __init__(self, runs: Sequence[Run], bad: BadRecords) -> None:
         self._runs, self.bad = runs, bad
 
-    def records(self) -> Iterator[RecordSource]:
-        yield cast("RecordSource", _PairSource(self._runs))
+    def records(self) -> Iterator[RecordReader]:
+        yield _PairSource(self._runs)
 
-    def batches(self) -> Iterator[BatchSource]:
-        yield cast("BatchSource", _PairBatchSource(self._runs))
+    def batches(self) -> Iterator[RecordReader]:
+        yield _PairSource(self._runs)
 
     def counters(self, records: int) -> dict[str, int]:
         return {}
 
 
-class _PairSource:
-    """A RecordSource whose records have no file position."""
-
-    url = ""
+class _PairSource(RecordReader):
+    """A reader of pairs, or of record batches with key and value columns. Its records have no file position."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
         self._runs = runs
 
-    def position(self, record: int) -> None:
-        return None
-
     def __iter__(self) -> Iterator[list[Any]]:
         for run in self._runs:
             yield from map(list, map(pairs_of, run.batches()))
-
-
-class _PairBatchSource(_PairSource):
-    """A source of pairs as record batches with key and value columns."""
 
     def batches(self) -> Iterator[Any]:
         for run in self._runs:
@@ -207,9 +199,7 @@ class TaskStorage:
             plan.output_partition(start.attempt), start.attempt.attempt, start.token
         )
 
-    def write_part(
-        self, plan: JobPlan, start: Start, file: OutputWriter
-    ) -> AbstractContextManager[TextWriter | PairWriter]:
+    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter) -> AbstractContextManager[PartWriter]:
         return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema)
 
 

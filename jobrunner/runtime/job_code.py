@@ -3,6 +3,7 @@
 Modules are imported from the code bundle, as submitted. See `runtime/loading/importing.py`.
 """
 
+import importlib
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -11,7 +12,7 @@ from importlib.util import find_spec
 import msgspec
 
 from jobrunner import system
-from jobrunner.formats import input_formats
+from jobrunner.formats.registry import load_format
 from jobrunner.functions.decorators import is_batch
 from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import JobPlan, decode_plan
@@ -66,9 +67,15 @@ class JobCode(msgspec.Struct, frozen=True):
         """Return a copy with the plan of another job that uses the same code."""
         return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful)
 
+    def plan_with_formats(self) -> JobPlan:
+        """Return the plan with format objects in place of their descriptions. Raises SpecError."""
+        shipped = self.steps[0].formats
+        return self.plan.with_formats(lambda key, format: shipped[key] if key in shipped else load_format(format))
+
     def by_stage(self) -> dict[str, StageCode]:
+        plan = self.plan_with_formats()
         return {
-            stage.name: StageCode(self.plan, self.steps[stage.step], position in self.stateful)
+            stage.name: StageCode(plan, self.steps[stage.step], position in self.stateful)
             for position, stage in enumerate(self.plan.stages)
         }
 
@@ -92,9 +99,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         from jobrunner.runtime.loading.side_files import enter_files
 
         enter_files(bundle.files, code_file)
-    preload([plan.output.url, *(file.url for file in plan.inputs)])
-    for input_plan in plan.sources:
-        input_formats.preload(input_plan.format)
+    preload([plan.output.url, *(file.url for file in plan.inputs if file.split is None)])
     len(plan.splits)  # Decode the splits once, before slots are forked.
     files, directory = system.open_files(), os.getcwd() if bundle.files else ""
     with importing():
@@ -103,6 +108,9 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         os.chdir(directory)
     stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
     code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
+    for source in code.plan_with_formats().sources:
+        for module in source.format.preload:
+            importlib.import_module(module)
     if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
@@ -117,6 +125,8 @@ def load_plan(plan_file: str) -> JobPlan:
 
 def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> range:
     """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
+    if steps[0].formats:  # A custom format is an object with attributes, and any stage may read or write with it.
+        return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
         step = steps[stage.step]
         is_map = stage.kind is TaskKind.MAP

@@ -18,8 +18,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.lines import BatchReader, count_lines
-from jobrunner.formats.output_formats import describe
-from jobrunner.formats.text import BadOutput
+from jobrunner.formats.outputs import BadOutput, describe
 from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import UnsupportedKey

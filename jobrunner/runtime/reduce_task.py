@@ -16,9 +16,7 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
 from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
-from jobrunner.formats.output_formats import describe
-from jobrunner.formats.record_writers import PairWriter, RecordsWriter
-from jobrunner.formats.text import BadOutput, TextWriter
+from jobrunner.formats.outputs import BadOutput, PartWriter, describe
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import UnsupportedKey, encode_keys
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
@@ -288,11 +286,10 @@ def _watched(runs: Sequence[Run], task: Task) -> list[Run]:
     return [WatchedRun(run, task.progress) for run in runs]
 
 
-def _write_rows(writer: TextWriter | PairWriter, batches: Iterator[Any]) -> None:
+def _write_rows(writer: PartWriter, batches: Iterator[Any]) -> None:
     """Write rows, in columnar form if the format supports it."""
-    records = writer if isinstance(writer, RecordsWriter) else None
     for rows in batches:
-        if records is not None and (cells := plain_cells(rows)) and records.write_cells(*cells):
+        if writer.accepts_cells and (cells := plain_cells(rows)) and writer.write_cells(*cells):
             continue
         columns = plain_columns(rows)
         if columns is None or not writer.write_columns(*columns):

@@ -10,19 +10,16 @@ from contextlib import contextmanager
 from itertools import chain, compress, repeat
 from operator import length_hint
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 import jobrunner
 from jobrunner.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
 from jobrunner.formats.encoding import escape_surrogates
-from jobrunner.formats.lines import BadRecord, InputChanged
+from jobrunner.formats.inputs import BadRecord, InputChanged, RecordReader
 from jobrunner.ids import RecordPosition
 from jobrunner.protocol.values import EndCause
-
-if TYPE_CHECKING:
-    from jobrunner.formats.input_formats import BatchSource, RecordSource
 
 _OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _LIBRARIES = (
@@ -108,12 +105,12 @@ class RecordCursor:
     """The position of the record that the map function is processing."""
 
     def __init__(self) -> None:
-        self._source: RecordSource | BatchSource | None = None
+        self._source: RecordReader | None = None
         self._end = 0  # End index of the current step in the source's latest record list.
         self._step: Iterator[Any] = iter(())
         self._records: list[Any] = []  # Records of the current step.
 
-    def enter(self, source: "RecordSource | BatchSource") -> None:
+    def enter(self, source: RecordReader) -> None:
         """Start a new record list or batch from `source`."""
         self._source, self._end, self._step, self._records = source, 0, iter(()), []
 

@@ -4,7 +4,6 @@ JobSpec is a msgspec struct, because validating it with pydantic would noticeabl
 """
 
 import re
-from collections.abc import Callable
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -12,7 +11,7 @@ from msgspec import Meta
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId, parse_job_id
-from jobrunner.spec import formats
+from jobrunner.spec.plan_values import PlannedFormat
 from jobrunner.spec.setting_keys import nearest, shown_value
 
 PARAMS_MAX = 1_000
@@ -29,9 +28,7 @@ _ALLOWED = {
     "input_errors": "replace, strict or surrogateescape",
     "on_error": "fail, skip or keep",
     "stages": "at least one",
-    "input_format": "an input format",
     "more_inputs": "files and their format",
-    "output_format": "an output format",
 }
 _LIST_INDEX = re.compile(r"`\$\[(\d+)\]`")  # The index of an invalid list element in a msgspec error.
 
@@ -49,18 +46,18 @@ class StageNode(msgspec.Struct, frozen=True):
     sort_values: bool = False
     has_builtin_reducer: bool = False  # Its partial results can be folded, so skewed partitions can be split.
     output: str = ""  # The output that it writes, or "" if other stages read it.
-    output_format: formats.OutputFormat | None = None  # None means the job's output format.
+    output_format: PlannedFormat = None  # None means the job's output format.
 
 
 class InputSpec(msgspec.Struct, frozen=True):
     """Files that share a format and a map function."""
 
     urls: tuple[str, ...]
-    format: formats.InputFormat
+    format: PlannedFormat
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's stages, inputs and output. Create it with `job_spec`, which validates all fields."""
+    """A job's stages, inputs and output. Create it with `job_spec`, which validates all fields but formats."""
 
     job: JobId
     name: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"^[^\x00-\x1f\x7f]*\Z")]
@@ -70,11 +67,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     if_exists: Literal["error", "replace"] = "error"
     params: Annotated[dict[Annotated[str, Meta(pattern=r"^[\w-]+\Z")], str], Meta(max_length=PARAMS_MAX)] = {}
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
-    input_format: formats.InputFormat = formats.Text()
+    input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
     input_errors: Literal["replace", "strict", "surrogateescape"] = "surrogateescape"
     on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
-    output_format: formats.OutputFormat = formats.Text()
+    output_format: PlannedFormat = "text"
 
     @property
     def sources(self) -> tuple[InputSpec, ...]:
@@ -92,7 +89,11 @@ def job_spec(values: dict[str, object]) -> JobSpec:
     Raises SpecError with one line that lists each invalid key, its value and the allowed values.
     """
     known: dict[str, Any] = {}
-    wrong = [f"{key}: no such key{nearest(key, _ALLOWED)}" for key in values if key not in JobSpec.__struct_fields__]
+    wrong = [
+        f"{key}: no such key{nearest(key, JobSpec.__struct_fields__)}"
+        for key in values
+        if key not in JobSpec.__struct_fields__
+    ]
     for field in msgspec.structs.fields(JobSpec):
         if field.name in values:
             try:
@@ -113,8 +114,8 @@ def job_spec(values: dict[str, object]) -> JobSpec:
 
 def _read(field: msgspec.structs.FieldInfo, value: Any) -> Any:
     """Convert the value of one field. Raises SpecError."""
-    if field.name in _READERS:
-        return _READERS[field.name](value)
+    if field.name == "job":
+        return _job_id(value)
     try:
         return msgspec.convert(value, field.type)
     except msgspec.ValidationError as error:
@@ -129,10 +130,3 @@ def _job_id(value: str) -> JobId:
         return parse_job_id(value)
     except ValueError as error:
         raise SpecError(f"job: {error}") from error
-
-
-_READERS: dict[str, Callable[[Any], Any]] = {
-    "job": _job_id,
-    "input_format": formats.input_format,
-    "output_format": formats.output_format,
-}

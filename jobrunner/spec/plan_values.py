@@ -3,16 +3,19 @@
 `planner.plan.JobPlan` contains them. They are defined here so that those packages need not import the planner.
 """
 
-from typing import Literal
+import builtins
+from typing import Any, Literal
 
 import msgspec
 
 from jobrunner.ids import JobId
-from jobrunner.spec.formats import InputFormat, OutputFormat
 
 IfExists = Literal["error", "replace"]
 CommitKind = Literal["directory", "multipart", "move", "manifest", "rename"]
 BadRecordPolicy = Literal["fail", "skip", "keep"]
+# An input or output format (see `jobrunner.formats.registry`). A plan is encoded with each format's description,
+# {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
+PlannedFormat = Any
 
 UNSIZED = -1  # `InputFile.bytes` if the size is unknown, as for files in /proc.
 
@@ -30,6 +33,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True):
     etag: str = ""
     source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
     link: str = ""  # The symlinked path under which the file was listed, if its partition columns differ.
+    split: builtins.bytes | None = None  # If set, this is no file but an opaque split, and `url` is its name.
 
 
 class Piece(PlanValue, array_like=True, frozen=True):
@@ -59,7 +63,7 @@ class Extent(PlanValue, frozen=True):
 class InputPlan(PlanValue, frozen=True):
     """Options for reading the files of one input."""
 
-    format: InputFormat
+    format: PlannedFormat
     errors: Literal["replace", "strict", "surrogateescape"]
     line_bytes_max: int
     encoding: str = ""  # "" means UTF-8, unless overridden by a byte order mark.
@@ -78,12 +82,20 @@ class InputPlan(PlanValue, frozen=True):
         return "keep" in (self.bad_records, self.on_error)
 
 
+class FormatEntry(msgspec.Struct, frozen=True):
+    """An output's format, as the manifest records it."""
+
+    output: str
+    type: str
+    options: str = "{}"  # A JSON object, in a string because any `name` or `path` key in a manifest denotes a file.
+
+
 class OutputPlan(PlanValue, frozen=True):
     """The output's location and format. Its parts are named `part-00000` + extension."""
 
     url: str  # The canonical URL of a directory.
     if_exists: IfExists
-    format: OutputFormat
+    format: PlannedFormat
     extension: str
     commit: CommitKind = "directory"  # The commit protocol.
     can_create: bool = True  # This field and the next two mirror `storage.capabilities.StoreCapabilities`.
@@ -95,6 +107,7 @@ class OutputPlan(PlanValue, frozen=True):
     )
     hides_parts: bool = False  # Attempts write files under hidden names. Older workers could not publish those.
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
+    formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest. Older clients send none.
 
 
 class ShufflePlan(PlanValue, frozen=True):

@@ -25,7 +25,7 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.text import as_pair
+from jobrunner.formats.outputs import as_pair
 from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.object_reuse import copy_if_mutable
 from jobrunner.functions import local_classes
@@ -242,8 +242,6 @@ class _ListInput:
 class _ListSource:
     """An in-memory source of record lists or batches."""
 
-    url = ""
-
     def __init__(self, parts: Iterable[Any]) -> None:
         self._parts = parts
 
@@ -258,6 +256,8 @@ class _ListSource:
 
 class _KeepingWriter:
     """A writer that records a copy of each pair and forwards it to the real format writer for validation."""
+
+    accepts_cells = False
 
     def __init__(self, writer: Any) -> None:
         self.pairs: Pairs = []

@@ -19,12 +19,12 @@ from hypothesis import strategies as st
 
 from jobrunner import Csv, JsonLines, Parquet, Records, SpecError
 from jobrunner.errors import BadInput
-from jobrunner.formats import table_writers
-from jobrunner.formats.input_formats import open_batches, open_records
-from jobrunner.formats.output_formats import open_writer
-from jobrunner.formats.text import BadOutput
-from jobrunner.spec import formats
-from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
+from jobrunner.formats import tables
+from jobrunner.formats.arrow_ipc import Arrow
+from jobrunner.formats.outputs import BadOutput
+from jobrunner.formats.text import Lines, Text
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from tests.support.format_io import record_batches, record_lists
 
 
 def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[Any], list[Any]]:
@@ -34,8 +34,8 @@ def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[An
     borders = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts or [])})
     pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(borders)]
     words = InputPlan(shape, "replace", 1 << 22)
-    records = [record for some in open_records(words, files, pieces, {}) for record in some]
-    rows = [row for batch in open_batches(words, files, pieces, {}).batches() for row in batch.to_pylist()]
+    records = [record for some in record_lists(words, files, pieces, {}) for record in some]
+    rows = [row for batch in record_batches(words, files, pieces, {}) for row in batch.to_pylist()]
     return records, rows
 
 
@@ -155,7 +155,7 @@ def test_json_lines_output_round_trips(tmp_path: Path) -> None:
     path.write_bytes(written(JsonLines(), pairs))
     words = InputPlan(JsonLines(), "replace", 1 << 20)
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns)]
-    records = [record for some in open_records(words, files, [Piece(0, 0, files[0].bytes)], {}) for record in some]
+    records = [record for some in record_lists(words, files, [Piece(0, 0, files[0].bytes)], {}) for record in some]
     assert [(record["key"], record["value"]) for record in records] == pairs
 
 
@@ -193,10 +193,9 @@ def test_corrupt_row_group_error_reports_position(tmp_path: Path) -> None:
 
 def written(shape: Any, pairs: Any, *, count: int | None = None) -> bytes:
     file = io.BytesIO()
-    writer = open_writer(OutputPlan("/o", "error", shape, ""), file)
-    writer.write_pairs(pairs)
+    writer = shape.open(file, "")
+    assert writer.write_pairs(pairs) == (len(pairs) if count is None else count)
     writer.close()
-    assert writer.records == (len(pairs) if count is None else count)
     return file.getvalue()
 
 
@@ -207,11 +206,11 @@ def test_pairs_are_written_as_rows() -> None:
     assert [json.loads(line) for line in written(JsonLines(), pairs).splitlines()] == [
         {"key": "a", "value": ["x,y", 1.5]}, {"key": ["b", 2], "value": None},
     ]  # fmt: skip
-    assert written(formats.Lines(), [("a", None), (b"b", "c\t")]) == b"a\nbc\t\n"
+    assert written(Lines(), [("a", None), (b"b", "c\t")]) == b"a\nbc\t\n"
     assert written(Records(3), [(b"a", b"bc"), (b"def", None)]) == b"abcdef"
     table = pa.parquet.read_table(io.BytesIO(written(Parquet(), [("a", 1), ("b", 2)])))
     assert table.to_pylist() == [{"key": "a", "value": 1}, {"key": "b", "value": 2}]
-    assert pa.ipc.open_file(written(formats.Arrow(), [])).read_all().num_rows == 0
+    assert pa.ipc.open_file(written(Arrow(), [])).read_all().num_rows == 0
 
 
 @pytest.mark.parametrize(("first", "later"), [(1, "12"), ("a", 1), (1, True), (1, 0.5), ({"a": 1}, {"a": 1, "b": 2})])
@@ -219,14 +218,14 @@ def test_incompatible_type_in_later_row_group_is_rejected(
     monkeypatch: pytest.MonkeyPatch, first: Any, later: Any
 ) -> None:
     """Coercing such values would turn strings into numbers, or drop a dict's new field."""
-    monkeypatch.setattr(table_writers, "_ROWS", 4_096)
+    monkeypatch.setattr(tables, "_ROWS", 4_096)
     with pytest.raises(BadOutput, match="a column must have one type"):
         written(Parquet(), [("k", first)] * 4_096 + [("k", later)])
 
 
 def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """A missing field, an int among floats and an empty list all convert losslessly."""
-    monkeypatch.setattr(table_writers, "_ROWS", 4_096)
+    monkeypatch.setattr(tables, "_ROWS", 4_096)
     for first, later, read_back in (({"a": 1, "b": 2}, {"a": 1}, {"a": 1, "b": None}), (0.5, 1, 1.0), ([1], [], [])):
         table = pa.parquet.read_table(io.BytesIO(written(Parquet(), [("k", first)] * 4_096 + [("k", later)])))
         assert table.column("value")[-1].as_py() == read_back
@@ -235,8 +234,8 @@ def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("held", [1, 1 << 25])
 def test_column_may_start_with_many_nones(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
     """None sorts first, so a job with that key would fail once it had more pairs than a row group."""
-    monkeypatch.setattr(table_writers, "_ROWS", 4_096)
-    monkeypatch.setattr(table_writers, "_HELD_BYTES", held)
+    monkeypatch.setattr(tables, "_ROWS", 4_096)
+    monkeypatch.setattr(tables, "_HELD_BYTES", held)
     pairs = [(None, 1)] * 10_000 + [("a", 2)] * 5_000
     if held == 1:  # The limit on buffered data is reached first.
         with pytest.raises(BadOutput, match="string, int64 after pairs of types null, int64"):
@@ -244,7 +243,7 @@ def test_column_may_start_with_many_nones(monkeypatch: pytest.MonkeyPatch, held:
         return
     for shape, read_all in (
         (Parquet(), pa.parquet.read_table),
-        (formats.Arrow(), lambda f: pa.ipc.open_file(f).read_all()),
+        (Arrow(), lambda f: pa.ipc.open_file(f).read_all()),
     ):
         for some in (pairs, pairs[:10_000]):
             table = read_all(io.BytesIO(written(shape, some)))
@@ -258,9 +257,7 @@ def test_csv_output_round_trips_any_string(pairs: list[tuple[str, str]]) -> None
     assert [tuple(row) for row in csv.reader(io.StringIO(text, newline=""), strict=True)] == pairs
 
 
-@pytest.mark.parametrize(
-    "shape", [formats.Text(), formats.Lines(), Csv(), JsonLines(), Records(8), Parquet(), formats.Arrow()]
-)
+@pytest.mark.parametrize("shape", [Text(), Lines(), Csv(), JsonLines(), Records(8), Parquet(), Arrow()])
 def test_value_mutated_after_yield_is_written_as_yielded(shape: Any) -> None:
     """Otherwise a function that reuses one dict would write its final state everywhere."""
 
@@ -282,7 +279,7 @@ def test_columns_infer_same_types_as_pairs(first: list[Any]) -> None:
         outcomes = []
         for in_columns in (False, True):
             file = io.BytesIO()
-            writer = open_writer(OutputPlan("/o", "error", Parquet(), ""), file)
+            writer = Parquet().open(file, "")
             try:
                 for some in (first, then):
                     if in_columns:
@@ -297,7 +294,7 @@ def test_columns_infer_same_types_as_pairs(first: list[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shape", "pair"), [(formats.Lines(), ("a\n", "b")), (Records(3), (b"a", b"b")), (JsonLines(), ("a", object()))]
+    ("shape", "pair"), [(Lines(), ("a\n", "b")), (Records(3), (b"a", b"b")), (JsonLines(), ("a", object()))]
 )
 def test_error_names_pair_that_does_not_fit_format(shape: Any, pair: Any) -> None:
     """A record of the wrong length would misalign all later ones."""
@@ -310,7 +307,7 @@ texts = st.text(st.sampled_from("ab\t\n\\é"), max_size=3)
 
 @settings(max_examples=50, deadline=None)
 @given(
-    st.sampled_from([formats.Text(), formats.Lines(), Records(4)]),
+    st.sampled_from([Text(), Lines(), Records(4)]),
     st.lists(st.tuples(texts | st.just("ab"), texts | st.just("cd")), min_size=1, max_size=4),
     st.integers(0, 2),
 )
@@ -318,7 +315,7 @@ def test_columns_and_pairs_produce_same_bytes(shape: Any, pairs: list[Any], skip
     """The fast path must write the same bytes or decline."""
     columns = [pa.array(["zz"] * skipped + list(column)).slice(skipped) for column in zip(*pairs, strict=True)]
     file = io.BytesIO()
-    writer = open_writer(OutputPlan("/o", "error", shape, ""), file)
+    writer = shape.open(file, "")
     if writer.write_columns(*columns):
         assert file.getvalue() == written(shape, pairs)
     else:

@@ -23,10 +23,10 @@ from hypothesis import strategies as st
 from jobrunner import Csv, Job, JsonLines, Parquet, Step, batch
 from jobrunner.arrow import python_values
 from jobrunner.errors import BadInput
-from jobrunner.formats.input_formats import open_batches, open_records
-from jobrunner.spec.formats import InputFormat
+from jobrunner.formats.inputs import InputFormat
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.testing import run_inline
+from tests.support.format_io import record_batches, record_lists
 
 NAMES = ("a", "b", "ç")
 borders = st.lists(st.integers(0, 999), max_size=4)
@@ -82,9 +82,9 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
     ends = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts)})
     pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
     words = InputPlan(shape, "surrogateescape", 1 << 20)
-    records = [record for piece in pieces for some in open_records(words, files, [piece], {}) for record in some]
+    records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]
     expected = exactly(records)
-    batches = (some for piece in pieces for some in open_batches(words, files, [piece], {}).batches())
+    batches = (some for piece in pieces for some in record_batches(words, files, [piece], {}))
     assert exactly(rows_of(batches)) == expected
 
     def report(values: Iterable[Any]) -> pa.Table:

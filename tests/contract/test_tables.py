@@ -16,15 +16,16 @@ from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, First, Job, Max, Mean, Min, Sum, TopK, batch
 from jobrunner.errors import BadInput
-from jobrunner.formats.lines import BatchReader, LineReader
+from jobrunner.formats.text import Text
 from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.keys import encode_key, encode_keys
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.kernels.columns import concat_rows, rows_bytes
 from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, encode_column, join_rows, rows_of, table_chunks
 from jobrunner.shuffle.map_side.buffer import BadPair
-from jobrunner.spec.plan_values import InputFile, Piece
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.testing import run_inline
+from tests.support.format_io import record_batches, record_lists
 from tests.support.shuffle_pipeline import collect, run, small, write
 
 columns = st.sampled_from(
@@ -163,12 +164,11 @@ def test_invalid_table_is_rejected(given_: Any, line: str) -> None:
 # --- lines -----------------------------------------------------------------------------------------------------------
 
 
-def readers(path: Path, pieces: list[Piece], errors: str = "replace") -> tuple[LineReader, BatchReader]:
+def readers(path: Path, pieces: list[Piece], errors: str = "replace") -> tuple[Any, Any]:
     found = os.stat(path)
     files = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
-    return tuple(  # type: ignore[return-value]
-        kind(files, pieces, errors=errors, line_bytes_max=1_024, counters={}) for kind in (LineReader, BatchReader)
-    )
+    plan = InputPlan(Text(), errors, 1_024)
+    return record_lists(plan, files, pieces, {}), record_batches(plan, files, pieces, {})
 
 
 @settings(max_examples=60, deadline=None)
@@ -183,7 +183,7 @@ def test_batch_reader_matches_line_reader(data: bytes, cut: int) -> None:
         path.write_bytes(data)
         cut = min(cut, len(data))
         lines, batches = readers(path, [Piece(0, 0, cut), Piece(0, cut, len(data) - cut)])
-        got = [line for some in batches.batches() for line in some.column("line").to_pylist()]
+        got = [line for some in batches for line in some.column("line").to_pylist()]
         assert got == [line for some in lines for line in some]
 
 
@@ -191,7 +191,7 @@ def test_undecodable_bytes_error_reports_position(tmp_path: Path) -> None:
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
     with pytest.raises(BadInput, match="byte 0xff at 6"):
-        list(readers(path, [Piece(0, 0, 9)], "strict")[1].batches())
+        list(readers(path, [Piece(0, 0, 9)], "strict")[1])
 
 
 def test_undecodable_bytes_produce_same_keys_in_batches(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_undecodable_bytes_produce_same_keys_in_batches(tmp_path: Path) -> None:
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
     lines, batches = readers(path, [Piece(0, 0, 9)], "surrogateescape")
-    (batch,) = batches.batches()
+    (batch,) = batches
     assert encode_column(batch.column("line")).to_pylist() == [encode_key(line) for some in lines for line in some]
 
 

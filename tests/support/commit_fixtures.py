@@ -9,9 +9,9 @@ from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk, PosixDisk
 from jobrunner.commit.directory.paths import BAD_RECORDS
 from jobrunner.errors import StorageFailed
+from jobrunner.formats.text import Text
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.formats import Text
 from jobrunner.spec.plan_values import CommitKind, CommitPlan, IfExists, InputFile, OutputPlan
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter

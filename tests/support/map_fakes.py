@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.text import Text
 from jobrunner.functions.user_function import ready_function
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
-from jobrunner.spec.formats import Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 
 

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.errors import SessionEnded, Unavailable
+from jobrunner.formats.text import Text
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.code_bundle import Bundle, StepCode, pack_code, pickle_code
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
@@ -48,7 +49,6 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
-from jobrunner.spec.formats import Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
 from jobrunner.spec.settings import AttemptSection, SessionSection, Settings
 from jobrunner.worker.daemon.agent import Agent

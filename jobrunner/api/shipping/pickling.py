@@ -19,6 +19,7 @@ from jobrunner.api.definition import JobDefinition, Step
 from jobrunner.api.shipping.local_modules import find_modules, is_installed
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.errors import SpecError
+from jobrunner.formats.registry import is_built_in, output_format
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.planner.code_bundle import (
     Bundle,
@@ -29,6 +30,7 @@ from jobrunner.planner.code_bundle import (
     pack_code,
     pickle_code,
 )
+from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.runtime.random_numbers import advance_generators
 
 _KEYS = ("map", "reduce", "combine", "partition")
@@ -111,7 +113,15 @@ def step_codes(job: JobDefinition) -> list[StepCode]:
     maps = tuple(source.map for source in job.sources)
     if len(set(map(id, maps))) > 1:
         first = msgspec.structs.replace(first, maps=maps)
-    return [first, *later]
+    return [msgspec.structs.replace(first, formats=_custom_formats(job)), *later]
+
+
+def _custom_formats(job: JobDefinition) -> dict[int | str, Any]:
+    """Return the formats that ship with the job, by input index or output name."""
+    formats: dict[int | str, Any] = {index: source.format for index, source in enumerate(job.sources)}
+    formats[MAIN_OUTPUT] = output_format(job.output_format)
+    formats |= {stage.output: stage.output_format for stage in job._graph if stage.output_format is not None}
+    return {key: format for key, format in formats.items() if not is_built_in(format)}
 
 
 def _code_of(step: Step) -> StepCode:
@@ -120,9 +130,11 @@ def _code_of(step: Step) -> StepCode:
 
 
 def _functions(job: JobDefinition) -> Iterator[tuple[str, Any]]:
-    """Yield (argument name, function) for each user function of the job."""
+    """Yield (argument name, function) for each user function and custom format of the job."""
     yield from ((key, getattr(step, key)) for step in job.chain for key in _KEYS)
     yield from (("map", source.map) for source in job.sources if source.map is not job.first.map)
+    for key, format in _custom_formats(job).items():
+        yield "input_format" if isinstance(key, int) else "output_format", format
 
 
 def _sys_path(job: JobDefinition) -> list[str]:
@@ -151,8 +163,8 @@ def _unpicklable(job: JobDefinition, error: Exception) -> SpecError:
             continue
         culprit = next((name for name, value in _variables(function) if _pickling_error(value) is not None), None)
         detail = f" (it refers to {culprit!r})" if culprit else ""
-        name = function_name(function)
-        return SpecError(f"{key}: function {name} cannot be sent to workers{detail}: {reason}", function=name)
+        what, name = "format" if key.endswith("_format") else "function", function_name(function)
+        return SpecError(f"{key}: {what} {name} cannot be sent to workers{detail}: {reason}", function=name)
     return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")
 
 

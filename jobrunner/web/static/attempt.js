@@ -5,7 +5,7 @@ import { get, getLog } from "./api.js";
 import { href } from "./address.js";
 import { bytes, duration } from "./format.js";
 import { clockTime, command, facts, section, stateMark, time } from "./parts.js";
-import { cause, fileName, LIVE, origin, seconds, task } from "./words.js";
+import { cause, fileName, LIVE, origin, recordPlace, seconds, task } from "./words.js";
 import "./log.js";
 
 const STREAMS = ["stdout", "stderr"];
@@ -49,7 +49,7 @@ export function view(data, at, { now }) {
       <p class="now">${["running", "done"].includes(own.state) ? stateMark(own.state) : html`${stateMark("failed")} (${cause(own.state)})`}</p></header>
     ${own.message ? html`<section class="failure"><h2>${own.message}</h2>${facts([
       ["Record", own.input && html`${own.record ? html`<code class="record">${own.record}</code>` : nothing}
-        <span>byte ${own.input.offset} of ${own.input.url}</span>`],
+        <span>${recordPlace(own.input)}</span>`],
       ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}<span>${fileName(code.file)} line ${code.line}</span>`],
       ["Debug it", command(`jobrunner replay ${own.attempt} --pdb`)]])}</section>` : nothing}
     ${facts([

@@ -8,7 +8,7 @@ import { counters, earlier, findingsOf, output, partitions, phases, sizes, story
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
-import { alike, attemptsOn, excluded, fileName, LIVE, origin, task, waiting, written } from "./words.js";
+import { alike, attemptsOn, excluded, fileName, LIVE, origin, recordPlace, task, waiting, written } from "./words.js";
 
 const TASKS_MAX = 65536; // Of a larger job, the timeline is loaded only when somebody wants it.
 const TASK_BYTES = 25; // In an answer.
@@ -120,7 +120,7 @@ function failure(job, { attempts = [] }) {
       <h2 id="cause">${error.message}</h2>
       ${facts([
         ["Record", error.input && html`${own?.record ? html`<code class="record">${own.record}</code>` : nothing}
-          <span>byte ${error.input.offset} of ${error.input.url}</span>`],
+          <span>${recordPlace(error.input)}</span>`],
         ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}
           <span>${fileName(code.file)} line ${code.line}${code.name ? `, in ${code.name}` : ""}</span>`],
         ["Debug it", error.attempt && html`${command(`jobrunner replay ${error.attempt} --pdb`)}

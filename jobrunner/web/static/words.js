@@ -17,7 +17,7 @@ export const fileName = (path) => path.replace(/\/+$/, "").split("/").at(-1) || 
 export function place(error) {
   const code = origin(error.traceback);
   const parts = code ? [`${fileName(code.file)} line ${code.line}`] : [];
-  if (error.input) parts.push(`${fileName(error.input.url)} byte ${error.input.offset}`);
+  if (error.input) parts.push(fileName(error.input.url) + (error.input.offset < 0 ? "" : ` byte ${error.input.offset}`));
   return parts.join(", ");
 }
 
@@ -79,3 +79,6 @@ export const attemptsOn = (attempts) => {
 export const task = (attempt) => attempt.split("/").slice(1).join("/");
 
 export { count };
+
+/** Where a record starts. The offset is negative if its input format does not report one. */
+export const recordPlace = ({ url, offset }) => (offset < 0 ? url : `byte ${offset} of ${url}`);

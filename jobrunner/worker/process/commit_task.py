@@ -16,7 +16,7 @@ import msgspec
 from jobrunner.commit.committer import committer_for
 from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
-from jobrunner.formats.lines import InputChanged, check_unchanged
+from jobrunner.formats.inputs import InputChanged, check_unchanged
 from jobrunner.planner.plan import JobPlan, path_of_file
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Start, Winners
@@ -109,6 +109,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = plan.find_stage(start.attempt.stage)
     files = [piece.file for piece in plan.splits[plan.split_of(start.attempt)]] if spec and spec.reads_splits else []
+    files = [file for file in files if plan.inputs[file].split is None]
     if isinstance(error, InputChanged):
         changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])

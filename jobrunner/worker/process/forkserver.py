@@ -268,6 +268,7 @@ def _import_modules() -> None:
     import jobrunner.arrow
     import jobrunner.runtime.map_task
     import jobrunner.runtime.reduce_task
+    import jobrunner.storage.compression
     import jobrunner.worker.process.commit_task
     import jobrunner.worker.process.slot
     from jobrunner.protocol.worker import MapOutputs, Winners

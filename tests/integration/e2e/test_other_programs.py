@@ -22,16 +22,20 @@ import pytest
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.reader import open_output
 from jobrunner.errors import SpecError
-from jobrunner.formats.input_formats import open_records
-from jobrunner.formats.output_formats import describe, writing
-from jobrunner.formats.text import BadOutput
+from jobrunner.formats.arrow_ipc import Arrow
+from jobrunner.formats.csv import Csv
+from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.jsonl import JsonLines
+from jobrunner.formats.outputs import BadOutput, describe, writing
+from jobrunner.formats.parquet import Parquet
+from jobrunner.formats.text import Text
 from jobrunner.functions.keys import UnsupportedKey, encode_key
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import merge_schemas
-from jobrunner.spec.formats import EXTENSIONS, Arrow, Csv, InputFormat, JsonLines, Parquet, Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
 from tests.support.commit_fixtures import make_commit
+from tests.support.format_io import record_lists
 
 NOON = dt.datetime(2020, 1, 2, 12, 0, 0, 6)
 INDIA = dt.timezone(dt.timedelta(hours=5, minutes=30))
@@ -58,7 +62,7 @@ WITHOUT_NONE = [name for name, (one, two) in VALUES.items() if not isinstance(on
 
 def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
     """Commit a (value, value) pair per value as a cluster would, rewriting parts until they share one schema."""
-    plan, schema, before = OutputPlan("", "error", shape, EXTENSIONS[type(shape)]), "", None
+    plan, schema, before = OutputPlan("", "error", shape, shape.extension), "", None
     commit = make_commit(directory)
     commit.set_up()
     winners: list[Winner] = []
@@ -88,7 +92,7 @@ def read_again(directory: Path, shape: InputFormat) -> list[Any]:
     paths = sorted(directory.glob("part-*"))
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
     pieces = [Piece(number, 0, file.bytes) for number, file in enumerate(files)]
-    return [row for some in open_records(InputPlan(shape, "strict", 1 << 20), files, pieces, {}) for row in some]
+    return [row for some in record_lists(InputPlan(shape, "strict", 1 << 20), files, pieces, {}) for row in some]
 
 
 def read_rows(directory: Path, kind: str) -> Iterator[tuple[str, Callable[[], list[Any]]]]:
@@ -215,7 +219,7 @@ def test_ambiguous_pairs_are_rejected(tmp_path: Path, shape: Any, values: list[A
 @pytest.mark.parametrize("value", ["M\udcfcller", [{"name": ["M\udcfcller"]}], {"M\udcfcller": 1}])
 def test_non_text_bytes_error_names_key_and_setting(tmp_path: Path, shape: Any, value: Any) -> None:
     """The key is needed to find one bad value among millions."""
-    plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)])
+    plan = OutputPlan("", "error", shape, shape.extension)
     empty = type(value)()
     with (
         pytest.raises(BadOutput, match=r"shop 7.*'M.*contains undecodable input bytes.*input\.encoding"),

@@ -15,11 +15,11 @@ from zlib import crc32
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, StageGone
+from jobrunner.formats.text import Text
 from jobrunner.ids import AttemptId, JobId, Token
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind
 from jobrunner.protocol.worker import Denial, Winners
-from jobrunner.spec.formats import Text
 from jobrunner.spec.plan_values import CommitPlan, OutputPlan
 from tests.simulation.cluster.faults import ControlFaults
 from tests.simulation.cluster.outputs import Outputs

@@ -10,10 +10,10 @@ import pytest
 
 from jobrunner import Collect, Csv, Input, Job, SpecError, Sum, TotalOrder, count_words
 from jobrunner.api.submission import make_request, prepare
-from jobrunner.formats.input_formats import open_records
 from jobrunner.planner.code_bundle import open_code
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.testing import run_inline
+from tests.support.format_io import record_lists
 
 
 def orders(row: dict[str, Any]) -> Iterator[Any]:
@@ -55,7 +55,7 @@ def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
         function = code.for_source(built.plan.source_of(partition)).map
         for piece in pieces:
             words = built.plan.input_of(piece.file)
-            records = open_records(words, built.plan.inputs, [piece], {})
+            records = record_lists(words, built.plan.inputs, [piece], {})
             pairs.append([pair for some in records for record in some for pair in function(record)])
     assert len(built.plan.splits) == 2  # Small files share a split only if they share a map function.
     assert pairs == [[("u1", "0")], [("u1", "1")], [("u1", "2")], [("u1", "Ada")]]

@@ -18,11 +18,10 @@ from jobrunner.commit.reader import open_output
 from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, open_location, recover
 from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.failpoints import arm
-from jobrunner.formats.input_formats import open_records
-from jobrunner.formats.output_formats import describe, writing
+from jobrunner.formats.outputs import describe, writing
+from jobrunner.formats.text import Text
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.formats import EXTENSIONS, Text
 from jobrunner.spec.plan_values import InputPlan, OutputPlan, Piece
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.object_store import Kind
@@ -36,10 +35,12 @@ from tests.support.commit_fixtures import (
     run_attempt,
     run_job,
 )
+from tests.support.format_io import record_lists
 from tests.support.stores import jobs
 from tests.support.stores.fakes import FakeStore
 
-GLOBS = ["part-*", "*.gz", "*.zst", *(f"*{extension}*" for extension in EXTENSIONS.values())]
+EXTENSIONS = [".txt", ".bin", ".csv", ".jsonl", ".parquet", ".arrow", ".avro"]
+GLOBS = ["part-*", "*.gz", "*.zst", *(f"*{extension}*" for extension in EXTENSIONS)]
 KINDS: list[Kind] = ["multipart", "move", "manifest"]
 
 
@@ -65,7 +66,7 @@ def with_bad_records(commit: DirectoryCommitter | ObjectStoreCommitter) -> Winne
 
 
 def test_hidden_names_are_distinct_and_match_no_glob() -> None:
-    parts = itertools.product(["", "_bad_records/"], set(EXTENSIONS.values()), ["", ".gz", ".zst"])
+    parts = itertools.product(["", "_bad_records/"], EXTENSIONS, ["", ".gz", ".zst"])
     names = [directory + part_name(1, extension + packed) for directory, extension, packed in parts]
     hidden = set(map(hidden_name, names))
     assert matching(names) == sorted(names)
@@ -181,7 +182,7 @@ def test_kept_parts_are_read_without_their_extension(extension: str, hides_parts
         assert list(output) == [("a", "b")] and open_location(url).leftovers() == []
         assert output.arrow().to_table().to_pylist() == [{"key": "a", "value": "b"}]
         files = check_directories(list_sources([(url,)]), refuses=True).files
-        reader = open_records(InputPlan(Text(), "strict", 100), files, [Piece(0, 0, files[0].bytes)], {})
+        reader = record_lists(InputPlan(Text(), "strict", 100), files, [Piece(0, 0, files[0].bytes)], {})
         assert list(reader) == [["a\tb"]]
     finally:
         fsspec.filesystem("memory").rm("/globs", recursive=True)

@@ -15,11 +15,14 @@ from jobrunner.commit.manifest import encode_record
 from jobrunner.commit.reader import open_output, verify_output
 from jobrunner.commit.recovery import RecoveryOutcome, open_location
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.output_formats import writing
-from jobrunner.formats.text import unescaped
+from jobrunner.formats.arrow_ipc import Arrow
+from jobrunner.formats.csv import Csv
+from jobrunner.formats.jsonl import JsonLines
+from jobrunner.formats.outputs import writing
+from jobrunner.formats.parquet import Parquet
+from jobrunner.formats.text import Text, unescaped
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.formats import EXTENSIONS, Arrow, Csv, JsonLines, Parquet, Text
 from jobrunner.spec.plan_values import OutputPlan
 from jobrunner.storage.urls import canonical_url, shown_url
 from tests.support.commit_fixtures import make_commit as make_directory_commit
@@ -154,7 +157,7 @@ def test_empty_and_differently_typed_parts_form_one_dataset(tmp_path: Path, shap
     """With few keys, the first part is often empty. "007" must not become 7, and no row may become a header."""
     commit = make_directory_commit(tmp_path / "out")
     commit.set_up()
-    plan = OutputPlan("", "error", shape, EXTENSIONS[type(shape)] + packed)
+    plan = OutputPlan("", "error", shape, shape.extension + packed)
     winners = []
     for partition, pairs in enumerate([[], [("007", 1), ("7", 2)], [], [("a", 0.5)]]):
         with commit.open_attempt(partition, 0, partition + 1) as attempt:

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from jobrunner import Csv, JsonLines, Parquet, Text
 from jobrunner.errors import BadInput, Fatal
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.input_formats import open_batches, open_records
+from jobrunner.formats.inputs import InputFormat, open_piece
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.formats import InputFormat
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from tests.support.format_io import record_batches
 
 CSV = b'id,name\n1,a\n2\n3,"b\nc"\n4,d,e\n\n5,f\n'
 
@@ -42,14 +42,14 @@ def read(
     records = []
     data = path.read_bytes()
     for piece in pieces:
-        reader = open_records(words, files, [piece], {}, bad.unread)
+        reader = open_piece(words, files, piece, {}, bad.unread)
         for some in reader:
             records += some
             placed += [reader.position(number) for number in range(len(some))]
     rows = [
         row
         for piece in pieces
-        for some in open_batches(words, files, [piece], {}, bad_of_batches.unread).batches()
+        for some in record_batches(words, files, [piece], {}, bad_of_batches.unread)
         for row in some.to_pylist()
     ]
     assert rows == ([{"line": line} for line in records] if isinstance(shape, Text) else records)

@@ -11,18 +11,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.api.input_check import check_text_files
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.input_formats import open_batches, open_records
-from jobrunner.formats.sniff import check_encoding, is_splittable
-from jobrunner.formats.text import encode_text
+from jobrunner.formats.csv import Csv
+from jobrunner.formats.encoding import check_encoding, is_splittable
+from jobrunner.formats.inputs import InputFormat, ReadContext
+from jobrunner.formats.jsonl import JsonLines
+from jobrunner.formats.text import Text, encode_text
 from jobrunner.functions.keys import encode_key
 from jobrunner.planner.build import plan_splits
 from jobrunner.shuffle.map_side.batch_rows import encode_column
 from jobrunner.spec.file_counts import UNDECODABLE
-from jobrunner.spec.formats import Csv, InputFormat, JsonLines, Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.listing import list_inputs
+from tests.support.format_io import record_batches, record_lists
 
 MARKS = {
     "utf-8": b"\xef\xbb\xbf", "utf-16-le": b"\xff\xfe", "utf-16-be": b"\xfe\xff",
@@ -41,16 +42,16 @@ def read(
 ) -> list[Any]:
     """Read a file as a job does: sniff it, split it, and read each byte range."""
     listed = list_inputs([str(path)]).files
-    whole = check_text_files(listed, split_bytes=split_bytes, encoding=encoding)
+    whole = shape.check_files(listed, ReadContext(split_bytes=split_bytes, encoding=encoding))
     files = [InputFile(file.url, file.bytes, file.mtime_ns) for file in listed]
     words = InputPlan(shape, errors, 1 << 20, encoding)
     splits = plan_splits([abs(file.bytes) for file in files], split_bytes=split_bytes, files_max=9, uncut=whole)
     pieces: list[Piece] = [piece for split in splits for piece in split]
     records = [
-        record for piece in pieces for some in open_records(words, files, [piece], counters or {}) for record in some
+        record for piece in pieces for some in record_lists(words, files, [piece], counters or {}) for record in some
     ]
     if isinstance(shape, Text):
-        batches = [batch for piece in pieces for batch in open_batches(words, files, [piece], {}).batches()]
+        batches = [batch for piece in pieces for batch in record_batches(words, files, [piece], {})]
         columns = [encode_column(batch.column("line")).to_pylist() for batch in batches]
         assert [key for column in columns for key in column] == list(map(encode_key, records))
     return records
@@ -153,7 +154,7 @@ def test_binary_input_is_rejected_before_job_starts(tmp_path: Path, head: bytes,
     assert f"{path} is {what}" in str(refused.value)
     files = [InputFile(str(path), len(head), path.stat().st_mtime_ns)]
     with pytest.raises(BadInput) as caught:
-        list(open_records(InputPlan(Text(), "replace", 1 << 20), files, [Piece(0, 0, len(head))], {}))
+        list(record_lists(InputPlan(Text(), "replace", 1 << 20), files, [Piece(0, 0, len(head))], {}))
     assert f"found {what}" in str(caught.value)
 
 

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.input_formats import open_batches, open_records
-from jobrunner.formats.sequence import read_header
-from jobrunner.spec.formats import InputFormat, SequenceFile, Text
+from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.sequence import SequenceFile, read_header
+from jobrunner.formats.text import Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.compression import BadCompression
+from tests.support.format_io import record_batches, record_lists
 
 FILES = Path(__file__).parents[2] / "data" / "hadoop_files"
 LINES = ["one two", "café"]
@@ -27,8 +28,8 @@ def read(path: Path, shape: InputFormat, piece_bytes: int = 1 << 30) -> list[Any
     words = InputPlan(shape, "surrogateescape", 1 << 20)
     starts = range(0, found.st_size, piece_bytes)
     pieces = [Piece(0, start, min(piece_bytes, found.st_size - start)) for start in starts]
-    records = [record for piece in pieces for some in open_records(words, files, [piece], {}) for record in some]
-    batches = [batch for piece in pieces for batch in open_batches(words, files, [piece], {}).batches()]
+    records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]
+    batches = [batch for piece in pieces for batch in record_batches(words, files, [piece], {})]
     rows = [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
     assert rows == (records if isinstance(shape, SequenceFile) else [(record,) for record in records])
     return records
@@ -88,10 +89,10 @@ def test_truncated_sequence_file_error_names_file(tmp_path: Path) -> None:
 
 def test_unsupported_writable_is_rejected_before_job_starts(tmp_path: Path) -> None:
     """Serialized Java objects, for example, cannot be decoded."""
-    from jobrunner.api.input_check import check_sequence_files
+    from jobrunner.formats.inputs import ReadContext
     from jobrunner.storage.listing import list_inputs
 
     data = (FILES / "texts.seq").read_bytes().replace(b"IntWritable", b"MapWritable")
     (tmp_path / "x.seq").write_bytes(data)
     with pytest.raises(SpecError, match=r"x\.seq is a SequenceFile with MapWritable; supported: Text, "):
-        check_sequence_files(list_inputs([str(tmp_path)]).files)
+        SequenceFile().check_files(list_inputs([str(tmp_path)]).files, ReadContext())

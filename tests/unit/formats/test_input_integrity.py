@@ -20,11 +20,12 @@ import pytest
 from jobrunner import Csv, Job, Parquet, SpecError
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.errors import BadInput
-from jobrunner.formats.input_formats import open_batches, open_records
+from jobrunner.formats.registry import load_format
 from jobrunner.planner.plan import JobPlan, decode_plan, encode_plan
 from jobrunner.spec.load import resolve_settings
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import RangedFile, open_filesystem, read_range
+from tests.support.format_io import record_batches, record_lists
 
 LINES = [f"line {number}" for number in range(100)]
 TEXT = "".join(f"{line}\n" for line in LINES).encode()
@@ -39,17 +40,17 @@ def plan_of(url: str, shape: Any = "text", **settings: object) -> JobPlan:
     job = Job(map=str.split, input_format=shape)
     resolved = resolve_settings({f"input.{key}": value for key, value in settings.items()})
     built = prepare(job, make_request(job, input=url, output="out"), resolved, slots=lambda: 1, one_host=True)
-    return decode_plan(encode_plan(built.plan))
+    return decode_plan(encode_plan(built.plan)).with_formats(lambda _, format: load_format(format))
 
 
 def read(url: str, shape: Any = "text", **settings: object) -> list[Any]:
     plan = plan_of(url, shape, **settings)
-    return [one for split in plan.splits for some in open_records(plan.input, plan.inputs, split, {}) for one in some]
+    return [one for split in plan.splits for some in record_lists(plan.input, plan.inputs, split, {}) for one in some]
 
 
 def batches(url: str, shape: Any) -> list[pa.RecordBatch]:
     plan = plan_of(url, shape)
-    return [batch for split in plan.splits for batch in open_batches(plan.input, plan.inputs, split, {}).batches()]
+    return [batch for split in plan.splits for batch in record_batches(plan.input, plan.inputs, split, {})]
 
 
 def write(path: str, data: bytes) -> None:

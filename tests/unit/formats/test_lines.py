@@ -12,9 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.errors import BadInput
-from jobrunner.formats.lines import InputChanged, LineReader
+from jobrunner.formats.inputs import InputChanged, RecordReader, open_piece
+from jobrunner.formats.text import Text
 from jobrunner.spec.file_counts import UNDECODABLE
-from jobrunner.spec.plan_values import InputFile, Piece
+from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.filesystem import stat_info
 
 
@@ -25,18 +26,18 @@ def planned(path: Path) -> InputFile:
 
 def reader(
     path: Path,
-    *pieces: tuple[int, int],
+    piece: Piece | None = None,
     errors: str = "replace",
     limit: int = 1 << 20,
     counters: dict[str, int] | None = None,
-) -> LineReader:
+) -> RecordReader:
     file = planned(path)
-    cut = [Piece(0, start, length) for start, length in pieces or [(0, file.bytes)]]
-    return LineReader([file], cut, errors=errors, line_bytes_max=limit, counters={} if counters is None else counters)
+    plan = InputPlan(Text(), errors, limit)
+    return open_piece(plan, [file], piece or Piece(0, 0, file.bytes), {} if counters is None else counters)
 
 
-def lines(path: Path, *pieces: tuple[int, int], **how: str) -> list[str]:
-    return [line for chunk in reader(path, *pieces, **how) for line in chunk]  # type: ignore[arg-type]
+def lines(path: Path, errors: str = "replace") -> list[str]:
+    return [line for chunk in reader(path, errors=errors) for line in chunk]
 
 
 def expected(data: bytes) -> list[bytes]:
@@ -58,10 +59,9 @@ def test_ranges_covering_file_yield_each_line_once(parts: list[bytes], cuts: lis
         path = Path(directory, "x")
         path.write_bytes(data)
         borders = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
-        pieces = [(start, end - start) for start, end in itertools.pairwise(borders)]
-        source = reader(path, *(pieces or [(0, 0)]), errors="surrogateescape")
+        sources = [reader(path, Piece(0, at, end - at), "surrogateescape") for at, end in itertools.pairwise(borders)]
         got = []
-        for chunk in source:
+        for source, chunk in ((one, chunk) for one in sources for chunk in one):
             for number, line in enumerate(chunk):
                 raw = line.encode("utf-8", "surrogateescape")
                 place = source.position(number)
@@ -115,10 +115,9 @@ def test_changed_file_error_names_file(tmp_path: Path) -> None:
     path = tmp_path / "x"
     path.write_bytes(b"a\nb\n")
     file = planned(path)
-    piece = [Piece(0, 0, 4)]
 
     def read() -> list[list[str]]:
-        return list(LineReader([file], piece, errors="replace", line_bytes_max=1024, counters={}))
+        return list(open_piece(InputPlan(Text(), "replace", 1024), [file], Piece(0, 0, 4), {}))
 
     os.utime(path, ns=(0, 1))
     with pytest.raises(InputChanged, match="written again"):

@@ -11,14 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.formats.text import BadOutput, TextWriter, format_text
+from jobrunner.formats.outputs import BadOutput
+from jobrunner.formats.text import TextWriter, format_text
 
 
 def text(*pairs: Any) -> bytes:
     file = io.BytesIO()
-    writer = TextWriter(file)
-    writer.write_pairs(pairs)
-    assert (writer.records, writer.bytes) == (len(pairs), len(file.getvalue()))
+    assert TextWriter(file).write_pairs(pairs) == len(pairs)
     return file.getvalue()
 
 

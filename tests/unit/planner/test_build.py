@@ -7,6 +7,7 @@ import pytest
 
 from jobrunner import Job, Step, Sum
 from jobrunner.errors import SpecError
+from jobrunner.formats.registry import load_format
 from jobrunner.ids import job_id_from_number
 from jobrunner.planner.build import BuiltJob, build_job
 from jobrunner.planner.plan import blob_hash, decode_plan
@@ -90,7 +91,7 @@ def test_steps_are_chained_and_last_one_is_final() -> None:
 def test_blobs_match_hashes_in_submit() -> None:
     """Workers fetch the plan and the code by these hashes."""
     job = built()
-    assert decode_plan(job.blobs[job.submit.plan]) == job.plan
+    assert decode_plan(job.blobs[job.submit.plan]).with_formats(lambda _, format: load_format(format)) == job.plan
     assert job.blobs[job.submit.code] == b"code"
     assert all(blob_hash(data) == name for name, data in job.blobs.items())
     assert (job.submit.output, job.plan.output.url, job.plan.output.extension) == ("/data/out", "/data/out", ".txt")
@@ -155,4 +156,4 @@ def test_plan_of_client_from_before_stage_graphs_is_upgraded() -> None:
         ("3-map", 2, 3, True),
         ("3-reduce", 2, 3, True),
     ]
-    assert [type(plan.input_of(file).format).__name__ for file in (0, 1)] == ["Text", "Csv"]
+    assert [type(load_format(plan.input_of(file).format)).__name__ for file in (0, 1)] == ["Text", "Csv"]

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
-from jobrunner.formats.text import TextWriter
+from jobrunner.formats.text import Text, TextWriter
 from jobrunner.functions.keys import decode_key, encode_key
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
@@ -29,7 +29,6 @@ from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
-from jobrunner.spec.formats import Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
 
 TEXTS = ["", "a", "b", "ab", "abcdefgh", "abcdefghi", "é", "longer than eight", "a\x00", "\x06"]

@@ -10,13 +10,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Count, Distinct, Job, Sum
-from jobrunner.formats import table_writers
-from jobrunner.formats.output_formats import writing
-from jobrunner.formats.pair_readers import is_table, read_table, read_text
-from jobrunner.formats.text import BadOutput
+from jobrunner.formats import tables
+from jobrunner.formats.outputs import BadOutput, StoredPart, writing
+from jobrunner.formats.registry import output_format
 from jobrunner.functions.keys import UnsupportedKey, encode_key, encode_keys
-from jobrunner.spec.formats import output_format
-from jobrunner.spec.plan_values import OutputPlan
+from jobrunner.spec.plan_values import InputFile, OutputPlan
 from jobrunner.testing import run_inline
 
 FORMATS = ["text", "csv", "jsonl", "parquet", "arrow", "lines"]
@@ -57,12 +55,13 @@ def written(name: Any, pairs: Any) -> tuple[bytes, list[Any]]:
     file = io.BytesIO()
     with writing(OutputPlan("out", "error", output_format(name), ""), file) as writer:
         writer.write_pairs(pairs)
-    return file.getvalue(), json.loads(writer.types or writer.schema)
+    return file.getvalue(), json.loads(writer.stats.types or writer.stats.schema)
 
 
 def read_back(name: str, pairs: Any) -> list[tuple[Any, Any]]:
-    (data, types), part = written(name, pairs), f"part.{name}"
-    return list(read_table(part, io.BytesIO(data), types) if is_table(part) else read_text(part, [data], types))
+    data, types = written(name, pairs)
+    part = StoredPart("part", InputFile("part", len(data), -1), types, lambda: iter([data]), lambda: io.BytesIO(data))
+    return list(output_format(name).read_back(part))
 
 
 @pytest.mark.parametrize(("scalar", "plain"), SCALARS)
@@ -133,7 +132,7 @@ def test_lossy_value_is_rejected(name: str) -> None:
 
 def test_large_vectors_produce_smaller_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """A row group of the usual number of embeddings would take gigabytes."""
-    monkeypatch.setattr(table_writers, "_HELD_BYTES", 1 << 16)
+    monkeypatch.setattr(tables, "_HELD_BYTES", 1 << 16)
     data, _ = written("parquet", [("k", np.ones(8, "float32"))] * 5_000)
     file = pq.ParquetFile(io.BytesIO(data))
     assert (file.metadata.num_rows, file.num_row_groups) == (5_000, 2)

@@ -44,7 +44,6 @@ def test_uuid_is_converted_to_job_id() -> None:
         ("name", 7, "name: found 7"),
         ("params", {"a\n": "1"}, "NAME=VALUE"),
         ("params", {"a": 1}, "NAME=VALUE"),
-        ("input_format", "xml", "input_format: found 'xml', allowed: text, csv"),
         ("if_exist", "replace", "if_exist: no such key; did you mean if_exists?"),
     ],
 )

@@ -14,13 +14,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.formats.input_formats import open_batches, open_records
-from jobrunner.formats.output_formats import writing
+from jobrunner.formats.csv import Csv
+from jobrunner.formats.outputs import writing
+from jobrunner.formats.text import Text
 from jobrunner.planner.build import plan_splits
-from jobrunner.spec.formats import Csv, Text
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
 from jobrunner.storage import compression
 from jobrunner.storage.compression import BadCompression, decompressed_blocks
+from tests.support.format_io import record_batches, record_lists
 
 
 def by_arrow(kind: str) -> Callable[[bytes], bytes]:
@@ -36,7 +37,7 @@ def read(path: Path, shape: Any = Text(), line_bytes_max: int = 1 << 20) -> list
     found = path.stat()
     inputs = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
     words = InputPlan(shape, "replace", line_bytes_max)
-    return [record for some in open_records(words, inputs, [Piece(0, 0, found.st_size)], {}) for record in some]
+    return [record for some in record_lists(words, inputs, [Piece(0, 0, found.st_size)], {}) for record in some]
 
 
 @pytest.mark.parametrize("suffix", KINDS)
@@ -49,7 +50,7 @@ def test_compressed_lines_are_read(tmp_path: Path, suffix: str) -> None:
     assert read(path) == lines
     inputs = [InputFile(path.as_uri(), path.stat().st_size, path.stat().st_mtime_ns)]
     words = InputPlan(Text(), "replace", 1 << 20)
-    batches = open_batches(words, inputs, [Piece(0, 0, inputs[0].bytes)], {}).batches()
+    batches = record_batches(words, inputs, [Piece(0, 0, inputs[0].bytes)], {})
     assert [line for batch in batches for line in batch.column("line").to_pylist()] == lines
     path.write_bytes(KINDS[suffix](b""))
     assert read(path) == []

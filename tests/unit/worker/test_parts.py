@@ -15,7 +15,7 @@ import pytest
 
 from jobrunner.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
 from jobrunner.files import write_atomically
-from jobrunner.formats.lines import BadRecord, InputChanged
+from jobrunner.formats.inputs import BadRecord, InputChanged
 from jobrunner.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
 from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import ready_function

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from jobrunner import Job, Sum
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.committer import committer_for
-from jobrunner.formats.lines import changed
+from jobrunner.formats.inputs import changed
 from jobrunner.ids import AttemptId, Hash, StageName, Token
 from jobrunner.planner.build import plan_splits
 from jobrunner.planner.plan import JobPlan, group_inputs, path_of_file

@@ -1,21 +1,23 @@
-"""Parquet and Arrow writers for pairs, with the columns `key` and `value`.
+"""The common part of table formats, which store pairs in the columns `key` and `value`.
 
 All part files of an output share one schema, although separate tasks write them. A writer starts from the schema of the
 sealed parts and widens it to fit its first pairs. Once all parts are sealed, the masters rerun the tasks whose schema
 is too narrow (`jobrunner.master.apply.transitions`).
 """
 
+from __future__ import annotations
+
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, BinaryIO
 
-import numpy as np
-import pyarrow as pa
-
-from jobrunner.formats.record_writers import PairWriter
-from jobrunner.formats.text import BadOutput
-from jobrunner.formats.values.object_reuse import copy_if_mutable
-from jobrunner.formats.values.types import FROM_ARROW, NoColumn, arrow_type, restorer, to_column, type_of, type_of_arrow
+from jobrunner.formats.lazy import np, object_reuse, pa, value_types
+from jobrunner.formats.outputs import (
+    BadOutput,
+    ChunkedWriter,
+    FileStats,
+    StoredPart,
+)
 from jobrunner.spec.column_types import ColumnType, encode_schema, merge_types
 
 _ROWS = 1 << 16  # Rows per row group or record batch, and the sample size for type inference.
@@ -26,13 +28,11 @@ _NAMES = ("key", "value")
 Types = list[ColumnType]  # The key type and the value type.
 
 
-class TableWriter(PairWriter):
-    """A writer that batches pairs into tables. `schema` is the schema of the parts sealed so far."""
+class TableWriter(ChunkedWriter):
+    """Base class for writers that batch pairs into tables. `schema` is the schema of the parts sealed so far."""
 
-    def __init__(self, file: BinaryIO, *, parquet: bool, schema: str = "") -> None:
-        super().__init__(file)
-        self._sink = _Sink(file)
-        self._parquet = parquet
+    def __init__(self, stream: BinaryIO, schema: str) -> None:
+        super().__init__(stream)
         self._pairs: tuple[list[Any], list[Any]] = [], []
         self._array_bytes = 0  # Estimated size of the numpy arrays in `_pairs`.
         self._first: list[tuple[Types, Any]] = []  # Tables buffered until the schema is fixed.
@@ -40,12 +40,12 @@ class TableWriter(PairWriter):
         self._types: Types = json.loads(schema) if schema else ["null", "null"]
         self._writer: Any = None
 
-    @property
-    def schema(self) -> str:
-        return encode_schema(self._types)
+    def _new_writer(self, schema: pa.Schema) -> Any:
+        """Return a pyarrow writer on `_file` that has `write_table` and `close`. Raises BadOutput."""
+        raise NotImplementedError
 
     def _form(self, key: Any, value: Any) -> tuple[Any, Any]:
-        return copy_if_mutable(key), copy_if_mutable(value)
+        return object_reuse.copy_if_mutable(key), object_reuse.copy_if_mutable(value)
 
     def _write_chunk(self, forms: list[tuple[Any, Any]]) -> None:
         for column, some in zip(self._pairs, zip(*forms, strict=True), strict=True):
@@ -56,18 +56,18 @@ class TableWriter(PairWriter):
 
     def write_columns(self, keys: Any, values: Any) -> bool:
         self._flush()
-        types = [type_of_arrow(column.type) for column in (keys, values)]
+        types = [value_types.type_of_arrow(column.type) for column in (keys, values)]
         if None in types:
             return False
         self._write(types, keys, values)
-        self.records += len(keys)
         return True
 
-    def close(self) -> None:
+    def close(self) -> FileStats:
         self._flush()
         if self._writer is None:
             self._open(self._types)
         self._writer.close()
+        return FileStats(schema=encode_schema(self._types))
 
     def _flush(self) -> None:
         pairs, self._pairs, self._array_bytes = self._pairs, ([], []), 0
@@ -96,18 +96,10 @@ class TableWriter(PairWriter):
     def _open(self, types: Types) -> None:
         """Fix the schema and write the buffered tables. Raises BadOutput."""
         self._types = types
-        self._schema = pa.schema([(name, arrow_type(kind)) for name, kind in zip(_NAMES, types, strict=True)])
-        if self._parquet:
-            import pyarrow.parquet
-
-            if "timedelta" in json.dumps(types):
-                raise BadOutput("Parquet has no type for a timedelta: use its total_seconds()")
-            try:
-                self._writer = pyarrow.parquet.ParquetWriter(self._sink, self._schema)
-            except pa.ArrowException as error:
-                raise BadOutput(f"Parquet has no type for pairs of {_shown(types)}: {error}") from error
-        else:
-            self._writer = pa.ipc.new_file(self._sink, self._schema)
+        self._schema = pa.schema(
+            [(name, value_types.arrow_type(kind)) for name, kind in zip(_NAMES, types, strict=True)]
+        )
+        self._writer = self._new_writer(self._schema)
         tables, self._first = self._first, []
         for table_types, table in tables:
             self._append(self._fitted(table_types, table.columns))
@@ -134,7 +126,7 @@ class TableWriter(PairWriter):
         fitted = []
         for column, column_type, kind, name in zip(columns, types, self._types, _NAMES, strict=True):
             if column_type != kind:
-                restore = restorer(column_type, FROM_ARROW)
+                restore = value_types.restorer(column_type, value_types.FROM_ARROW)
                 values = column.to_pylist()
                 column = _column(list(map(restore, values)) if restore else values, kind, name, columns[0])
             fitted.append(column)
@@ -144,47 +136,26 @@ class TableWriter(PairWriter):
         self._writer.write_table(pa.table(columns, schema=self._schema))
 
 
-class _Sink:
-    """A file wrapper that pyarrow can close without closing the underlying file."""
-
-    def __init__(self, file: BinaryIO) -> None:
-        self.closed = False
-        self._file = file
-        self._position = 0
-
-    def write(self, data: Any) -> int:
-        count = self._file.write(data)
-        self._position += count
-        return count
-
-    def tell(self) -> int:
-        return self._position
-
-    def flush(self) -> None:
-        pass
-
-    def close(self) -> None:
-        self.closed = True
-
-    def writable(self) -> bool:
-        return True
-
-    def readable(self) -> bool:
-        return False
-
-    def seekable(self) -> bool:
-        return False
+def read_pairs(part: StoredPart, read_batches: Callable[[BinaryIO], Iterable[Any]]) -> Iterator[tuple[Any, Any]]:
+    """Yield the pairs of a part with their original types. `read_batches` reads the record batches of a file."""
+    makes = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
+    with part.open() as file:
+        for batch in read_batches(file):
+            columns = [column.to_pylist() for column in batch.columns]
+            yield from zip(
+                *[map(make, some) if make else some for make, some in zip(makes, columns, strict=True)], strict=True
+            )
 
 
 def _shown(types: Types) -> str:
-    return ", ".join(str(arrow_type(kind)) for kind in types)
+    return ", ".join(str(value_types.arrow_type(kind)) for kind in types)
 
 
 def _type_of(values: list[Any], name: str, keys: list[Any]) -> ColumnType:
     try:
-        kind = type_of(values)
-    except (NoColumn, RecursionError) as error:
-        wrong = _first_bad(values, name, keys, lambda value: type_of([value]))
+        kind = value_types.type_of(values)
+    except (value_types.NoColumn, RecursionError) as error:
+        wrong = _first_bad(values, name, keys, lambda value: value_types.type_of([value]))
         raise BadOutput(f"{wrong} cannot be stored in a column: {error}") from error
     if kind is None:
         shown = {type(value).__name__: value for value in reversed(values)}
@@ -200,10 +171,10 @@ def _columns(pairs: Sequence[list[Any]], kinds: Types) -> list[Any]:
 def _column(values: list[Any], kind: ColumnType, name: str, keys: Any) -> Any:
     """Build an Arrow array. `keys` (a list or Arrow array) is used in error messages. Raises BadOutput."""
     try:
-        return to_column(values, kind)
-    except NoColumn as error:
-        wrong = _first_bad(values, name, keys, lambda value: to_column([value], kind))
-        shown = kind if isinstance(kind, str) else arrow_type(kind)
+        return value_types.to_column(values, kind)
+    except value_types.NoColumn as error:
+        wrong = _first_bad(values, name, keys, lambda value: value_types.to_column([value], kind))
+        shown = kind if isinstance(kind, str) else value_types.arrow_type(kind)
         raise BadOutput(f"{wrong} is not a value of type {shown}: {error}") from error
 
 
@@ -212,7 +183,7 @@ def _first_bad(values: list[Any], name: str, keys: Any, check: Callable[[Any], o
     for row, value in enumerate(values):
         try:
             check(value)
-        except (NoColumn, RecursionError):
+        except (value_types.NoColumn, RecursionError):
             if name == "key":
                 return f"column key: {value!r:.200}"
             key = keys[row] if isinstance(keys, list) else keys[row].as_py()

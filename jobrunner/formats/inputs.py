@@ -1,0 +1,603 @@
+"""The interfaces of input formats, and the code that calls them.
+
+                      in the submitter               in a map task
+    InputFormat       splits(urls)                   read_split(split)
+    FileInputFormat   validate(), is_splittable()    read(stream, byte_range)
+
+For files, `open_range` adds what is common to all formats: version checks, decompression and partition columns.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, BinaryIO, ClassVar, TypeVar, cast
+
+import msgspec
+
+from jobrunner.errors import BadInput, JobrunnerError, SpecError, TaskError
+from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, detect_compression
+from jobrunner.formats.lazy import arrow, compression, object_reuse, pa, value_batches
+from jobrunner.ids import RecordPosition
+from jobrunner.spec.plan_values import UNSIZED, InputFile, InputPlan, Piece
+from jobrunner.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
+from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.urls import compression_of, is_local, shown_url
+
+logger = logging.getLogger(__name__)
+
+_SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
+_THREADS = 16
+_PROBLEMS_SHOWN = 5
+_LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
+_ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
+_BUFFER_BYTES = 1 << 16
+_CHUNK_RECORDS, _CHUNK_BYTES = 4_096, 1 << 21  # Limits of a list of records that were yielded individually.
+
+T = TypeVar("T")
+# Callback for a skipped record. Receives its position, its text and the reason.
+SkipRecord = Callable[[RecordPosition, str, str], None]
+
+
+class InputChanged(TaskError):
+    """An input file has changed since the job was planned, which fails the job. Has the field `url`."""
+
+
+class BadRecord(BadInput):
+    """An unreadable record that does not affect the records around it. Adds the field `reason`."""
+
+    def as_fatal(self) -> BadInput:
+        """Return an equivalent error that fails the job, for a record that cannot be skipped."""
+        return BadInput(self.message, url=self.fields["url"], offset=self.fields["offset"])
+
+
+# --- interfaces ------------------------------------------------------------------------------------------------------
+
+
+class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The job's settings for reading input, and the task's callbacks.
+
+    split_bytes, encoding, errors, line_bytes_max: The `input` settings of the same names.
+    batches:     True if the map function takes Arrow record batches.
+    partitioned: False if directory names must not be read as partition columns.
+    counters:    The task's input counters.
+    skip_record: Receives bad records, or is None if they fail the job. See `bad_record`.
+    progress:    Resets the task's timeout.
+    """
+
+    split_bytes: int = ENDLESS
+    encoding: str = ""
+    errors: str = "strict"
+    line_bytes_max: int = 1 << 30
+    batches: bool = False
+    partitioned: bool = True
+    counters: MutableMapping[str, int] = {}
+    skip_record: SkipRecord | None = None
+    progress: Callable[[], None] | None = None
+
+    def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
+        """Report a record that cannot be parsed. Return if `input.bad_records` allows skipping it, otherwise raise."""
+        if self.skip_record is None:
+            message = f"{shown_url(url)}: the record at byte {offset}: {reason}"
+            raise BadRecord(message, url=url, offset=offset, reason=reason)
+        self.skip_record(RecordPosition(url, offset), text, reason)
+
+
+class InputSplit(msgspec.Struct, frozen=True):
+    """The input of one map task, for an `InputFormat` that does not read files.
+
+    name: Identifies the split in errors, in `task().split.path` and in the manifest. It must not contain secrets.
+    data: Everything that `read_split` needs, in any encoding. It is stored in the job's plan.
+    """
+
+    name: str
+    data: bytes = b""
+
+
+class ByteRange(msgspec.Struct, frozen=True):
+    """The bytes [start, end) of an input file.
+
+    file:       The file's `url`, and its size in `bytes`.
+    start, end: Offsets in the stream. If its size is unknown, as for a compressed file, `end` exceeds any offset.
+    context:    The job's settings and the task's callbacks.
+    """
+
+    file: InputFile
+    start: int
+    end: int
+    context: ReadContext
+
+
+class RecordReader:
+    """A reader that produces many records at once. A format can return one instead of yielding records.
+
+    This is faster, because records are not copied, and lets errors report the exact position of a record.
+    """
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield lists of records, which the reader must not modify afterwards."""
+        raise NotImplementedError
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches for a `@batch` function. By default, the lists are converted."""
+        return chain.from_iterable(map(value_batches.batches_of, filter(None, self)))
+
+    def position(self, record: int) -> RecordPosition | None:
+        """Return the position of a record, given its index in the last list or batch, or None if it is unknown."""
+        return None
+
+
+class InputFormat:
+    """Base class for input that does not consist of files, such as a database table. See also `FileInputFormat`.
+
+    A format object is pickled and ships with the job, like a map function.
+
+    preload: Modules that workers import once per job, before they fork the processes that run tasks.
+    """
+
+    __slots__ = ()
+    preload: ClassVar[tuple[str, ...]] = ()
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
+        """Divide the job's input into splits, one per map task. Runs in the submitter.
+
+        A split must pin the version of its data, because every attempt of a task must read the same records.
+        """
+        raise NotImplementedError
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
+        """Yield the records of a split, or Arrow record batches, or return a `RecordReader`. Runs in a map task."""
+        raise NotImplementedError
+
+
+class FileInputFormat(InputFormat):
+    """Base class of file formats. A subclass must implement only `read`.
+
+    jobrunner lists the files, plans the splits, checks that the files do not change, decompresses them and adds
+    partition columns. It does not call `splits` or `read_split`.
+
+    decompress:       If true, files with an extension such as `.gz` are decompressed, and are not split.
+    head_bytes:       The size of `head` in `validate` and `is_splittable`. With 0, the submitter opens no file.
+    has_large_blocks: True if a small byte range rarely has any records. `TotalOrder()` then samples whole files.
+    description:      What the format reads, for error messages.
+    """
+
+    __slots__ = ()
+    decompress: ClassVar[bool] = True
+    head_bytes: ClassVar[int] = HEAD_BYTES
+    has_large_blocks: ClassVar[bool] = False
+    description: ClassVar[str] = ""
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
+        """Yield the records that belong to a byte range, or Arrow record batches, or return a `RecordReader`.
+
+        `stream` is the whole file, buffered and positioned at offset 0. It is seekable unless it is being decompressed.
+        The range covers the file unless `is_splittable` returned True. Raise an exception if the file is truncated.
+        """
+        raise NotImplementedError
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        """Return True if `read` assigns each record to exactly one range, wherever the boundaries fall.
+
+        `head` holds the first bytes of the file. It is empty if the submitter cannot read them.
+        """
+        return False
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        """Raise ValueError to reject the job before it starts. The message completes "<url> is ...".
+
+        It is called for every file that is large enough to be split, and for up to 500 others. Files that are empty or
+        that jobrunner decompresses are not validated.
+        """
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        """Return the Hive-style partition columns to add to dicts and batches, with the names of their Arrow types."""
+        return dict.fromkeys(file_columns(file), "string")
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        """Validate the input and return the indices of unsplittable files. Raises SpecError.
+
+        Override it for checks that involve all files.
+        """
+        whole = {
+            number
+            for number, file in enumerate(files)
+            if file.bytes == UNSIZED or (self.decompress and compression_of(file.url))
+        }
+        problems = []
+        for number, head in _read_heads(self, files, context.split_bytes):
+            try:
+                if head is not None:
+                    self.validate(files[number], head)
+            except ValueError as error:
+                problems.append(f"{shown_url(files[number].url)} is {error}")
+                continue
+            if not self.is_splittable(files[number], head or b""):
+                whole.add(number)
+        refuse_files(problems, self.description or f"{type(self).__name__} files")
+        largest = max((files[number] for number in whole), key=lambda file: file.bytes, default=None)
+        if largest and largest.bytes > _LARGE_SPLITS * context.split_bytes:
+            text = "input %s is not splittable, so a single map task reads all %d MiB"
+            logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
+        return whole
+
+
+class SeekingFormat(FileInputFormat):
+    """Base class of the built-in binary formats, which need random access and a known file size."""
+
+    __slots__ = ()
+    decompress: ClassVar[bool] = False
+    head_bytes: ClassVar[int] = 0
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return True
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        packed = [file for file in files if compression_of(file.url) or is_archive(file.url)]
+        problems = [f"{shown_url(file.url)} is compressed: unpack it" for file in packed]
+        problems += [f"{shown_url(file.url)} has an unknown size: copy it" for file in files if file.bytes == UNSIZED]
+        refuse_files(problems, "files that are not compressed")
+        return super().check_files(files, context)
+
+
+# --- validation in the submitter -------------------------------------------------------------------------------------
+
+
+def sample_of(items: Sequence[T]) -> Sequence[T]:
+    """Return as many evenly spaced items as the submitter may open."""
+    return items[:: -(-len(items) // _SAMPLE_MAX) or 1]
+
+
+def is_archive(url: str) -> bool:
+    return url.lower().endswith(_ARCHIVES)
+
+
+def refuse_files(problems: list[str], allowed: str) -> None:
+    """Raise one SpecError for all problems, if there are any."""
+    if problems:
+        more = [f"and {len(problems) - _PROBLEMS_SHOWN} more"] if len(problems) > _PROBLEMS_SHOWN else []
+        shown = "; ".join(problems[:_PROBLEMS_SHOWN] + more)
+        raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
+
+
+def _read_heads(
+    format: FileInputFormat, files: Sequence[InputFile], split_bytes: int
+) -> Iterable[tuple[int, bytes | None]]:
+    """Return the index and first bytes of each file to validate, or None for an unreadable file."""
+    stored = [n for n, file in enumerate(files) if file.bytes and not (format.decompress and compression_of(file.url))]
+    sample = set(sample_of([number for number in stored if files[number].bytes <= split_bytes]))
+    wanted = [number for number in stored if files[number].bytes > split_bytes or number in sample]
+
+    def head(number: int) -> tuple[int, bytes | None]:
+        try:
+            return number, read_head(files[number].url, format.head_bytes) if format.head_bytes else b""
+        except OSError:  # Workers may have permissions that this client lacks.
+            return number, None
+
+    if not format.head_bytes or all(is_local(files[n].url) or is_file_server(files[n].url) for n in wanted):
+        return map(head, wanted)
+    with ThreadPoolExecutor(_THREADS) as pool:
+        return list(pool.map(head, wanted))
+
+
+# --- reading in a task -----------------------------------------------------------------------------------------------
+
+
+def open_piece(
+    plan: InputPlan,
+    files: Sequence[InputFile],
+    piece: Piece,
+    counters: MutableMapping[str, int],
+    skip_record: SkipRecord | None = None,
+    *,
+    batches: bool = False,
+    progress: Callable[[], None] | None = None,
+) -> RecordReader:
+    """Open one piece of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
+    file = files[piece.file]
+    context = ReadContext(
+        encoding=plan.encoding, errors=plan.errors, line_bytes_max=plan.line_bytes_max, batches=batches,
+        counters=counters, skip_record=skip_record if plan.bad_records != "fail" else None, progress=progress,
+    )  # fmt: skip
+    if file.split is not None:
+        return open_split(plan.format, InputSplit(file.url, file.split), context)
+    return open_range(plan.format, ByteRange(file, piece.start, piece.start + piece.length, context))
+
+
+def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
+    """Open a split that is not a file. Nothing is read until the result is iterated."""
+    return _SourceReader(format, split, context)
+
+
+def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
+    """Open a byte range. Iteration raises InputChanged, BadInput, OSError, and any error from the format."""
+    return _FileReader(format, byte_range)
+
+
+class _FormatReader(RecordReader):
+    """A reader that calls a format when iteration starts, and adds the input's name to the format's exceptions."""
+
+    def __init__(self, format: InputFormat, start: RecordPosition, context: ReadContext) -> None:
+        self._format, self._start, self._context = format, start, context
+        self._reader = RecordReader()
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._read(iter)
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return self._read(lambda reader: filter(len, reader.batches()))
+
+    def position(self, record: int) -> RecordPosition:
+        return self._reader.position(record) or RecordPosition(self._start.url, -1)
+
+    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        raise NotImplementedError
+
+    def _call(self, read: Callable[[], Iterable[Any]], pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        try:
+            result = read()
+            self._reader = result if isinstance(result, RecordReader) else _YieldedRecords(result, self._context)
+            yield from pull(self._reader)
+        except JobrunnerError:
+            raise
+        except Exception as error:
+            where = f" from byte {self._start.offset}" if self._start.offset else ""
+            error.add_note(f"({type(self._format).__name__} was reading {shown_url(self._start.url)}{where})")
+            raise
+
+
+class _SourceReader(_FormatReader):
+    def __init__(self, format: InputFormat, split: InputSplit, context: ReadContext) -> None:
+        super().__init__(format, RecordPosition(split.name, 0), context)
+        self._split = split
+
+    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        return self._call(lambda: self._format.read_split(self._split, self._context), pull)
+
+
+class _FileReader(_FormatReader):
+    _format: FileInputFormat
+
+    def __init__(self, format: FileInputFormat, byte_range: ByteRange) -> None:
+        super().__init__(format, RecordPosition(byte_range.file.url, byte_range.start), byte_range.context)
+        self._range = byte_range
+        self._types = format.partition_columns(byte_range.file) if byte_range.context.partitioned else {}
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return map(self._with_fields, super().__iter__()) if self._types else super().__iter__()
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return map(self._with_columns, super().batches()) if self._types else super().batches()
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield blocks of whole lines. Only `Text` supports this."""
+        return self._read(lambda reader: reader.blocks())
+
+    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        planned = self._range.file
+        if self._range.end > self._range.start:
+            with _open_planned(planned) as file:
+                yield from self.read_open(file, planned.url, pull)
+        check_unchanged(planned)
+
+    def read_open(self, file: BinaryIO, name: str, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        """Read the range from an open file. The extension of `name` indicates whether it is compressed."""
+        planned, byte_range = self._range.file, self._range
+        is_compressed = self._format.decompress and bool(compression_of(name))
+        if is_compressed or planned.bytes == UNSIZED:
+            if byte_range.end - byte_range.start < planned.bytes:
+                raise wrongly_split(planned.url)
+            byte_range = msgspec.structs.replace(byte_range, end=ENDLESS)
+        if is_compressed:
+            codec = detect_compression(read_exactly(file, HEAD_BYTES), name)
+            file.seek(0)
+            file = cast(BinaryIO, compression.DecompressedFile(file, planned.url, codec))
+        raw = _WatchedFile(file, is_seekable=not is_compressed)
+        stream = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
+        try:
+            yield from self._call(lambda: self._format.read(stream, byte_range), pull)
+        except Exception:
+            if raw.error is None:
+                raise
+        if raw.error is not None:  # Without the format's frames, the error is attributed to the storage.
+            raise raw.error.with_traceback(None)
+
+    def _with_fields(self, records: list[Any]) -> list[Any]:
+        own = {name for name in self._types if all(type(record) is not dict or name in record for record in records)}
+        if not (columns := self._values(own)):
+            return records
+        return [{**columns, **record} if type(record) is dict else record for record in records]
+
+    def _with_columns(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        for name, value in self._values(batch.schema.names).items():
+            batch = batch.append_column(name, pa.repeat(pa.scalar(value, self._types[name]), len(batch)))
+        return batch
+
+    def _values(self, own: Container[str]) -> dict[str, Any]:
+        """Return the values of the partition columns, except for the file's `own` columns. Raises BadInput."""
+        texts, url, values = file_columns(self._range.file), self._range.file.url, dict[str, Any]()
+        for name, kind in self._types.items():
+            if name in own:
+                continue
+            try:
+                text = texts[name]
+                values[name] = text if kind == "string" else pa.scalar(text or None, "string").cast(kind).as_py()
+            except ValueError as error:
+                why = f"column {name} in its path: {texts[name]!r} is not a valid {kind}"
+                raise BadInput(f"{url}: {why}", url=url, offset=0) from error
+        return values
+
+
+def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name: str) -> Iterator[Any]:
+    """Yield all records of an open file, without partition columns. `name` has the file's extension."""
+    reader = _FileReader(format, ByteRange(file, 0, file.bytes, ReadContext(partitioned=False)))
+    return chain.from_iterable(reader.read_open(stream, name, iter))
+
+
+class _WatchedFile(io.RawIOBase):
+    """A file that remembers its first error, so that a format cannot mistake the error for the end of the file."""
+
+    def __init__(self, file: BinaryIO, *, is_seekable: bool) -> None:
+        self.error: Exception | None = None
+        self._file, self._is_seekable, self._position = file, is_seekable, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return self._is_seekable
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = self._file.seek(offset, whence)
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        try:
+            if isinstance(self._file, io.FileIO):  # Saves a copy.
+                count = self._file.readinto(buffer) or 0
+            else:
+                data = self._file.read(len(buffer))
+                count = len(data)
+                buffer[:count] = data
+        except Exception as error:
+            self.error = self.error or error
+            raise
+        self._position += count
+        return count
+
+
+class _YieldedRecords(RecordReader):
+    """A reader for a format that yields individual records or record batches.
+
+    The boundaries of the lists depend only on the records, because every attempt must form the same batches.
+    """
+
+    def __init__(self, items: Iterable[Any], context: ReadContext) -> None:
+        self._items, self._progress = items, context.progress
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        for chunk in self._chunks():
+            if isinstance(chunk, list):
+                yield chunk
+            else:
+                yield from (rows_of(chunk.slice(at, _CHUNK_RECORDS)) for at in range(0, len(chunk), _CHUNK_RECORDS))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        for chunk in self._chunks():
+            yield from value_batches.batches_of(chunk) if isinstance(chunk, list) else [chunk]
+
+    def _chunks(self) -> Iterator[Any]:
+        """Yield record batches, and non-empty lists of records. Records are copied, since formats may reuse them."""
+        records, size, tables = list[Any](), 0, (pa.RecordBatch, pa.Table)
+        for item in self._items:
+            if self._progress is not None:
+                self._progress()
+            if isinstance(item, tables):
+                yield from [records] if records else ()
+                yield from item.to_batches() if isinstance(item, pa.Table) else [item]
+                records, size = [], 0
+                continue
+            records.append(object_reuse.copy_if_mutable(item))
+            size += _size_of(item)
+            is_shared = records[-1] is item and not object_reuse.is_immutable(item)  # It cannot be copied.
+            if is_shared or len(records) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES:
+                yield records
+                records, size = [], 0
+        yield from [records] if records else ()
+
+
+def _size_of(record: Any) -> int:
+    """Estimate the size of a record from its top-level fields."""
+    fields = getattr(record, "__dict__", record)
+    fields = fields.values() if type(fields) is dict else fields if isinstance(fields, tuple | list) else [record]
+    return sum(len(field) if isinstance(field, str | bytes) else _field_size(field) for field in fields)
+
+
+def _field_size(field: Any) -> int:
+    """Estimate a size without regard to spare capacity or caches, which differ between attempts."""
+    if isinstance(field, list | tuple | dict | set | bytearray):
+        return 32 * len(field)
+    return getattr(field, "nbytes", 16)
+
+
+class NoRows(TaskError):
+    """A record batch that cannot be converted to dicts. The field `is_duplicate` is true if column names repeat."""
+
+
+def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
+    """Convert a record batch to dicts without loss. Raises NoRows."""
+    if not batch.num_columns:
+        return [{} for _ in range(len(batch))]
+    if repeated := _repeated_name(list(batch.schema)):
+        raise NoRows(f"has two columns named {repeated}, and a row can hold only one", is_duplicate=True)
+    names, columns = batch.schema.names, []
+    for name, column in zip(names, batch.columns, strict=True):
+        try:
+            columns.append(arrow.python_values(column))
+        except arrow.NoPythonValue as error:
+            raise NoRows(f"column {name}: {error}", is_duplicate=False) from error
+    return [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
+
+
+def _repeated_name(fields: list[Any]) -> str:
+    """Return the first duplicate field name at any depth, quoted, or ""."""
+    names = set()
+    for field in fields:
+        if field.name in names:
+            return repr(field.name)
+        names.add(field.name)
+        if inner := _repeated_name([field.type.field(number) for number in range(field.type.num_fields)]):
+            return f"{inner} in {field.name!r}"
+    return ""
+
+
+# --- version checks --------------------------------------------------------------------------------------------------
+
+
+def check_unchanged(planned: InputFile) -> None:
+    """Raise InputChanged if the file has changed. Metadata that the store lacks (-1, "") is not compared."""
+    try:
+        now = stat_input(planned.url)
+    except FileNotFoundError as error:
+        raise changed(planned.url, "is gone", is_missing=True) from error
+    if now.bytes != planned.bytes and planned.bytes != UNSIZED:
+        raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
+    if now.etag != planned.etag and now.etag and planned.etag:
+        raise changed(planned.url, f"had etag {planned.etag} and has {now.etag}")
+    if now.mtime_ns != planned.mtime_ns and -1 not in (now.mtime_ns, planned.mtime_ns):
+        raise changed(planned.url, "was written again")
+
+
+@contextmanager
+def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
+    """Open an input file. Raises InputChanged if it has changed, or OSError with the filename set."""
+    check_unchanged(planned)
+    try:
+        opened = open_input(planned.url)
+    except FileNotFoundError as error:
+        raise changed(planned.url, "is gone", is_missing=True) from error
+    with opened as file:
+        try:
+            yield file
+        except OSError as error:
+            if error.errno is not None:  # Otherwise a file name would replace the message.
+                error.filename = error.filename or planned.url
+            raise
+
+
+def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
+    message = f"{url}: {how}; inputs must not change while the job runs"
+    return InputChanged(message, url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)
+
+
+def wrongly_split(url: str) -> BadInput:
+    """Return the error for a partial range of a file that turns out to be unsplittable."""
+    what = "can only be read from its start, but was split during planning"
+    return BadInput(f"{shown_url(url)} {what}: increase input.split_bytes", url=url, offset=0)

@@ -1,0 +1,46 @@
+"""Modules that import pyarrow or numpy, loaded on first use.
+
+A format's class shares a module with its reader and writer. Submitters construct that class and must not import
+pyarrow, so format modules take these names from here. After its first use, an attribute is as fast as a real module's.
+"""
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+__all__ = ["arrow", "compression", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "value_batches", "value_types"]
+
+
+class _LazyModule:
+    def __init__(self, name: str) -> None:
+        self._module_name = name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # Introspection must not trigger the import.
+            raise AttributeError(name)
+        value = vars(self)[name] = getattr(importlib.import_module(self._module_name), name)
+        return value
+
+
+if TYPE_CHECKING:
+    import numpy as np
+    import pyarrow as pa
+    import pyarrow.compute as pc
+    import pyarrow.csv as pa_csv
+    import pyarrow.parquet as pq
+
+    from jobrunner import arrow
+    from jobrunner.formats.values import batches as value_batches
+    from jobrunner.formats.values import object_reuse
+    from jobrunner.formats.values import types as value_types
+    from jobrunner.storage import compression
+else:
+    np = _LazyModule("numpy")
+    pa = _LazyModule("pyarrow")
+    pc = _LazyModule("pyarrow.compute")
+    pa_csv = _LazyModule("pyarrow.csv")
+    pq = _LazyModule("pyarrow.parquet")
+    arrow = _LazyModule("jobrunner.arrow")
+    value_batches = _LazyModule("jobrunner.formats.values.batches")
+    object_reuse = _LazyModule("jobrunner.formats.values.object_reuse")
+    value_types = _LazyModule("jobrunner.formats.values.types")
+    compression = _LazyModule("jobrunner.storage.compression")

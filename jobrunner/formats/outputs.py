@@ -1,0 +1,315 @@
+"""The interfaces of output formats, and the code that calls them.
+
+task ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
+open_output ──► OutputFormat.read_back ──► records
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import islice
+from typing import Any, BinaryIO, ClassVar, Protocol, cast
+
+import msgspec
+
+from jobrunner.errors import SpecError, TaskError
+from jobrunner.formats.inputs import FileInputFormat, read_whole
+from jobrunner.formats.lazy import compression, object_reuse
+from jobrunner.spec.plan_values import InputFile, OutputPlan
+from jobrunner.storage.urls import compression_of, shown_url
+
+CHUNK_PAIRS = 4_096
+
+
+class BadOutput(TaskError):
+    """A pair that cannot be written. The field `value` holds its truncated repr."""
+
+
+def as_pair(pair: Any) -> tuple[Any, Any]:
+    """Return the key and value. Raises BadOutput for an item that is not a pair."""
+    if not isinstance(pair, tuple | list) or len(pair) != 2:
+        raise BadOutput(object_reuse.describe_non_pair(pair), value=f"{pair!r:.200}")
+    return pair[0], pair[1]
+
+
+# --- interfaces ------------------------------------------------------------------------------------------------------
+
+
+class FileStats(msgspec.Struct, frozen=True):
+    """The column types of a part, for the manifest. Both fields are JSON lists of `spec.column_types.ColumnType`."""
+
+    types: str = ""  # The types of this part's keys and values, if the format loses them.
+    schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.
+
+
+class RecordWriter:
+    """Base class for writers of one part file. A subclass must implement only `write`.
+
+    accepts_cells: True if the writer implements `write_cells`.
+    """
+
+    accepts_cells: ClassVar[bool] = False
+
+    def write(self, key: Any, value: Any) -> None:
+        """Write one pair. The writer may keep both objects: mutable ones are copies."""
+        raise NotImplementedError
+
+    def close(self) -> FileStats | None:
+        """Write any buffered data and the footer, and close wrappers of the stream. Not called if the task fails."""
+        return None
+
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        """Write pairs and return their number. An override must not keep a value while it advances the iterator."""
+        count, copy = 0, object_reuse.copy_if_mutable
+        for key, value in map(as_pair, pairs):
+            self.write(copy(key), copy(value))
+            count += 1
+        return count
+
+    def write_columns(self, keys: Any, values: Any) -> bool:
+        """Write two Arrow arrays (string, binary, int64, float64 or null), or return False to receive them as pairs."""
+        return False
+
+    def write_cells(self, keys: Any, values: Any) -> bool:
+        """Like `write_columns`, for fixed-length keys and values as two-dimensional uint8 numpy arrays."""
+        return False
+
+
+class StoredPart(msgspec.Struct, frozen=True):
+    """A part of a committed output. Both ways of reading it raise CorruptData if it does not match the manifest."""
+
+    name: str
+    file: InputFile
+    types: list[Any]  # The decoded FileStats.
+    blocks: Callable[[], Iterator[bytes]]  # Decompressed bytes, which are verified after the last block.
+    open: Callable[[], AbstractContextManager[BinaryIO]]  # The seekable file as stored, which is verified first.
+
+    def unreadable(self, reason: str) -> SpecError:
+        return SpecError(f"{shown_url(self.file.url)}: {reason}")
+
+
+class OutputFormat:
+    """Base class of output formats. A subclass must set `extension` and implement `open`.
+
+    A format object is pickled and ships with the job, like a map function.
+
+    extension:           The end of the part files' names, such as ".avro".
+    is_text:             If true, `output.compression` applies, and `jobrunner run` prints the parts verbatim.
+    has_line_per_record: If true, `jobrunner verify` counts lines. It does so for built-in formats only.
+    """
+
+    __slots__ = ()
+    extension: ClassVar[str]
+    is_text: ClassVar[bool] = False
+    has_line_per_record: ClassVar[bool] = False
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        """Return a writer for one part, which may have no pairs. `stream` supports `write` and `tell`, but not `seek`.
+
+        `schema` is the `FileStats.schema` of the parts completed so far, and is empty unless the writers return one.
+        """
+        raise NotImplementedError
+
+    def reader(self) -> FileInputFormat | None:
+        """Return the format with which `open_output` reads the parts. By default it is this one, if it reads files."""
+        return self if isinstance(self, FileInputFormat) else None
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        """Return a lazy iterator over the records of a part, by default from `reader`. Raises SpecError."""
+        reader = self.reader()
+        if reader is None:
+            raise part.unreadable(f"{type(self).__name__} has no reader(); read the parts with open(part)")
+        return _read_with(reader, part)
+
+    def check_output_options(self) -> None:
+        """Raise SpecError if an option cannot be used for output."""
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        """Return the `format` argument with which `pyarrow.dataset` reads the parts, or None if there is none."""
+        return None
+
+    def reading_hint(self, parts: str) -> str:
+        """Return an expression that reads the glob `parts`, which `jobrunner run` prints. "" prints none."""
+        return ""
+
+
+def _read_with(reader: FileInputFormat, part: StoredPart) -> Iterator[Any]:
+    with part.open() as stream:
+        yield from read_whole(reader, stream, part.file, part.name)
+
+
+def refuse_input_options(format: Any, *allowed: str) -> None:
+    """Raise SpecError if a format that is a struct has options other than `allowed` set."""
+    for name in format.__struct_fields__:
+        if name not in allowed and getattr(format, name) != getattr(type(format)(), name):
+            raise SpecError(f"output_format: found {type(format).__name__}({name}=...), which is only for input")
+
+
+class ChunkedWriter(RecordWriter):
+    """Base class for writers that convert each pair as it arrives, and write the results in chunks."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._file = stream
+
+    def write(self, key: Any, value: Any) -> None:
+        self.write_pairs([(key, value)])
+
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        source, count = iter(pairs), 0
+        while chunk := [self._form(*as_pair(pair)) for pair in islice(source, CHUNK_PAIRS)]:
+            self._write_chunk(chunk)
+            count += len(chunk)
+        return count
+
+    def _form(self, key: Any, value: Any) -> Any:
+        """Convert a pair immediately, since user code may later modify its value. Raises BadOutput."""
+        raise NotImplementedError
+
+    def _write_chunk(self, forms: list[Any]) -> None:
+        """Write converted pairs."""
+        raise NotImplementedError
+
+
+# --- writing in a task -----------------------------------------------------------------------------------------------
+
+
+class PartWriter:
+    """A task's handle on a RecordWriter. It counts the pairs, and has the `stats` once it is closed."""
+
+    def __init__(self, writer: RecordWriter) -> None:
+        self.records = 0
+        self.stats = FileStats()
+        self.accepts_cells = writer.accepts_cells
+        self._writer = writer
+
+    def write_pairs(self, pairs: Iterable[Any]) -> None:
+        """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
+        self.records += self._writer.write_pairs(pairs)
+
+    def write_columns(self, keys: Any, values: Any) -> bool:
+        return self._count(self._writer.write_columns(keys, values), len(keys))
+
+    def write_cells(self, keys: Any, values: Any) -> bool:
+        return self._count(self._writer.write_cells(keys, values), len(keys))
+
+    def close(self) -> None:
+        stats = self._writer.close()
+        self.stats = stats if isinstance(stats, FileStats) else FileStats()
+
+    def release(self) -> None:
+        """Drop the last reference to the writer."""
+        del self._writer
+
+    def _count(self, is_written: bool, pairs: int) -> bool:
+        self.records += pairs if is_written else 0
+        return is_written
+
+
+@contextmanager
+def writing(plan: OutputPlan, file: BinaryIO, schema: str = "") -> Iterator[PartWriter]:
+    """Open a writer on `file`, compressing if the plan calls for it. The caller closes `file` after the context.
+
+    For table formats, `schema` is the schema of the parts sealed so far.
+    """
+    name, codec = type(plan.format).__name__, compression_of(plan.extension.removeprefix(plan.format.extension))
+    compressor = compression.CompressingWriter(file, codec) if codec else None
+    sink = _Sink(cast(BinaryIO, compressor or file))
+    try:
+        writer, stream = _open_writer(plan.format, sink, schema)
+        yield writer
+        writer.close()
+    except Exception:
+        if sink.error is None:
+            raise
+    finally:
+        sink.is_finished = True
+    if sink.error is not None:  # Without the format's frames, the error is attributed to the storage.
+        raise sink.error.with_traceback(None)
+    writer.release()
+    _flush_wrappers(stream)
+    if sink.late_bytes:
+        raise TaskError(
+            f"output_format {name}: {sink.late_bytes} bytes were still buffered after the writer's close(); "
+            "close every wrapper of the stream there, such as a TextIOWrapper"
+        )
+    if compressor:
+        compressor.close()
+
+
+def _open_writer(format: OutputFormat, sink: _Sink, schema: str) -> tuple[PartWriter, weakref.ref[_Stream]]:
+    stream = _Stream(sink)
+    writer = format.open(cast(BinaryIO, stream), schema)
+    if not isinstance(writer, RecordWriter):
+        raise TaskError(f"{type(format).__name__}.open() returned {writer!r:.100}, expected a jobrunner.RecordWriter")
+    return PartWriter(writer), weakref.ref(stream)
+
+
+def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
+    """Make any wrapper that a released writer left open write its buffer. Most have done so in their finalizers."""
+    if stream() is not None:
+        gc.collect()
+    if (alive := stream()) is not None:
+        for wrapper in gc.get_referrers(alive):
+            if isinstance(wrapper, io.IOBase):
+                with suppress(ValueError):  # It is closed.
+                    wrapper.flush()
+
+
+class _Sink:
+    """The destination of a stream. It remembers the first error, in case the writer ignores it."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.bytes = self.late_bytes = 0
+        self.is_finished = False  # Later writes are discarded, and counted in `late_bytes`.
+        self.error: Exception | None = None
+        self._file = file
+
+    def write(self, data: Any) -> int:
+        view = memoryview(data)
+        if self.is_finished:
+            self.late_bytes += view.nbytes
+        elif view.nbytes:
+            view = view.cast("B")
+            try:
+                self._file.write(view)
+            except Exception as error:
+                self.error = self.error or error
+                raise
+            self.bytes += len(view)
+        return view.nbytes
+
+
+class _Stream(io.BufferedIOBase):
+    """The stream that a writer receives. Closing it has no effect, because the committer closes the file."""
+
+    def __init__(self, sink: _Sink) -> None:
+        self._sink = sink
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        return self._sink.write(data)
+
+    def tell(self) -> int:
+        return self._sink.bytes
+
+    def close(self) -> None:
+        pass
+
+
+class Described(Protocol):
+    """A file that carries metadata about its content, such as `commit.directory.attempt.OutputWriter`."""
+
+    records: int
+    types: str
+    schema: str
+
+
+def describe(file: Described, writer: PartWriter) -> None:
+    """Copy the record count, types and schema from a closed writer to its file."""
+    file.records, file.types, file.schema = writer.records, writer.stats.types, writer.stats.schema

@@ -1,0 +1,201 @@
+"""Formats by name, and their descriptions in plans and manifests.
+
+    kind of format   name                 how workers get it          how `open_output` gets it
+    built-in         in BUILT_IN          by name and options         by name and options
+    installed        of its entry point   pickled in the code bundle  by name and options
+    any other        none                 pickled in the code bundle  from its `format` argument
+
+A format's module is imported only when the format is used.
+"""
+
+import importlib
+import inspect
+import re
+import sys
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from jobrunner.errors import SpecError
+from jobrunner.formats.inputs import FileInputFormat, InputFormat
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.spec.plan_values import FormatEntry
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
+
+# Plans and manifests store these names. Each class is a frozen msgspec.Struct whose fields are its options.
+BUILT_IN = {
+    "text": "jobrunner.formats.text:Text",
+    "csv": "jobrunner.formats.csv:Csv",
+    "jsonl": "jobrunner.formats.jsonl:JsonLines",
+    "parquet": "jobrunner.formats.parquet:Parquet",
+    "arrow": "jobrunner.formats.arrow_ipc:Arrow",
+    "lines": "jobrunner.formats.text:Lines",
+    "records": "jobrunner.formats.fixed:Records",
+    "sequence": "jobrunner.formats.sequence:SequenceFile",
+}
+ENTRY_POINT_GROUP = "jobrunner.formats"
+
+_NAMES = {path: name for name, path in BUILT_IN.items()}
+_UNNAMED = "class:"  # Prefix of a class name that is recorded for people to read, and is never imported.
+_EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
+# For manifests from before formats were recorded, and for the files of bad records.
+_BY_EXTENSION = {".csv": "csv", ".jsonl": "jsonl", ".parquet": "parquet", ".arrow": "arrow", ".bin": "records"}
+
+
+def input_format(value: object) -> InputFormat:
+    """Resolve a name or format object to an input format. Raises SpecError."""
+    format: InputFormat = _resolve("input_format", value, InputFormat)
+    if isinstance(format, FileInputFormat):
+        _require("input_format", format, FileInputFormat, "read")
+    else:
+        _require("input_format", format, InputFormat, "splits", "read_split")
+    return format
+
+
+def output_format(value: object) -> OutputFormat:
+    """Resolve a name or format object to an output format. Raises SpecError."""
+    format: OutputFormat = _resolve("output_format", value, OutputFormat)
+    _require("output_format", format, OutputFormat, "open")
+    extension = getattr(format, "extension", None)
+    if not isinstance(extension, str) or not _EXTENSION.fullmatch(extension):
+        found = f"{type(format).__name__} with extension {extension!r}"
+        raise SpecError(f"output_format: found {found}, allowed: an extension of letters and digits, such as '.avro'")
+    format.check_output_options()
+    return format
+
+
+def _resolve(key: str, value: object, kind: type) -> Any:
+    if isinstance(value, kind):
+        return value
+    found = _class_named(value) if isinstance(value, str) else None
+    if found is not None and issubclass(found, kind):
+        try:
+            return found()
+        except TypeError as error:
+            raise SpecError(
+                f"{key}: found {value!r}, allowed: {found.__name__}(...) with its options: {error}"
+            ) from None
+    if isinstance(value, type) and issubclass(value, kind):
+        raise SpecError(f"{key}: found the class {value.__name__}, allowed: an instance, as in {value.__name__}()")
+    classes = {name: _built_in_class(name) for name in BUILT_IN}
+    names = [
+        f"{one.__name__}(...)" if any(field.required for field in msgspec.structs.fields(one)) else name
+        for name, one in classes.items()
+        if issubclass(one, kind)
+    ]
+    names += sorted({point.name for point in _entry_points()} - {*BUILT_IN, value if found else ""})
+    raise SpecError(f"{key}: found {value!r}, allowed: {', '.join(names)}, or an instance of {kind.__name__}")
+
+
+def _require(key: str, format: object, base: type, *methods: str) -> None:
+    for method in methods:
+        if getattr(type(format), method) is getattr(base, method):
+            raise SpecError(f"{key}: found {type(format).__name__}, which does not implement {method}()")
+
+
+def _built_in_class(name: str) -> Any:
+    module, _, attribute = BUILT_IN[name].partition(":")
+    return getattr(importlib.import_module(module), attribute)
+
+
+def _entry_points() -> "list[EntryPoint]":
+    from importlib.metadata import entry_points  # Slow, and not needed for built-in formats.
+
+    return list(entry_points(group=ENTRY_POINT_GROUP))
+
+
+def _class_named(name: str) -> type | None:
+    """Return the built-in or installed format of this name, or None. Raises SpecError."""
+    if name in BUILT_IN:
+        built_in: type = _built_in_class(name)
+        return built_in
+    points = {point.value: point for point in _entry_points() if point.name == name}
+    if len(points) > 1:
+        raise SpecError(f"format {name!r} is registered by several packages ({', '.join(sorted(points))})")
+    for value, point in points.items():
+        try:
+            loaded = point.load()
+        except Exception as error:  # Importing runs third-party code.
+            raise SpecError(f"format {name!r}: cannot load {value}: {type(error).__name__}: {error}") from error
+        if not (isinstance(loaded, type) and issubclass(loaded, InputFormat | OutputFormat)):
+            raise SpecError(f"format {name!r}: found {value}, allowed: a subclass of InputFormat or OutputFormat")
+        return loaded
+    return None
+
+
+def _path_of(format: object) -> str:
+    return f"{type(format).__module__}:{type(format).__qualname__}"
+
+
+def is_built_in(format: object) -> bool:
+    """Return True if workers can rebuild a format from its description. A subclass of a built-in format is not one."""
+    return _path_of(format) in _NAMES
+
+
+# --- plans -----------------------------------------------------------------------------------------------------------
+
+
+def describe_format(format: Any) -> dict[str, Any]:
+    """Return the form in which a plan stores a format: {"type": name, **options}. A description is returned as is."""
+    if type(format) is dict:
+        return format
+    if is_built_in(format):
+        return {"type": _NAMES[_path_of(format)], **msgspec.structs.asdict(format)}
+    return {"type": _UNNAMED + _path_of(format)}
+
+
+def load_format(format: Any) -> Any:
+    """Rebuild a built-in format from its description. A format object is returned as is. Raises SpecError."""
+    if type(format) is not dict:
+        return format
+    options = dict(format)
+    name = options.pop("type")
+    if name not in BUILT_IN or not options.keys() <= set(_built_in_class(name).__struct_fields__):
+        raise SpecError(f"format {format!r:.200} needs a newer version of jobrunner")
+    return msgspec.convert(options, _built_in_class(name))
+
+
+# --- manifests -------------------------------------------------------------------------------------------------------
+
+
+def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:
+    """Describe an output's format. It is recorded by name only if its name and options reproduce it."""
+    if is_built_in(format):
+        options = describe_format(format)
+        return FormatEntry(output, options.pop("type"), msgspec.json.encode(options, order="sorted").decode())
+    for point in _entry_points():
+        is_match = point.module in sys.modules and getattr(sys.modules[point.module], point.attr, None) is type(format)
+        if is_match and point.name not in BUILT_IN and (text := _encode_options(format)):
+            return FormatEntry(output, point.name, text)
+    return FormatEntry(output, _UNNAMED + _path_of(format))
+
+
+def _encode_options(format: object) -> str:
+    """Return the attributes named after the constructor's parameters as JSON, or "" if they do not round-trip."""
+    try:
+        names = inspect.signature(type(format)).parameters
+        options = {name: getattr(format, name) for name in names}
+        data = msgspec.json.encode(options)
+        decoded = msgspec.json.decode(data)
+        rebuilt = type(format)(**decoded)
+        return data.decode() if options == decoded == {name: getattr(rebuilt, name) for name in names} else ""
+    except Exception:  # The constructor and the comparisons are third-party code.
+        return ""
+
+
+def stored_format(entry: FormatEntry | None, part_name: str) -> OutputFormat:
+    """Return the format of a part from its manifest entry, if it has one. Raises SpecError."""
+    if entry is None:
+        name = next((name for extension, name in _BY_EXTENSION.items() if extension in part_name), "text")
+        entry = FormatEntry("", name, '{"length": 1}' if name == "records" else "{}")
+    options = msgspec.json.decode(entry.options)
+    if entry.type in BUILT_IN:
+        return output_format(load_format({**options, "type": entry.type}))
+    found = None if entry.type.startswith(_UNNAMED) else _class_named(entry.type)
+    if found is None:
+        fix = "pass it" if entry.type.startswith(_UNNAMED) else "install its package, or pass it"
+        name = entry.type.removeprefix(_UNNAMED)
+        raise SpecError(f"{part_name} has the custom format {name}: {fix} as open_output(url, format=...)")
+    return output_format(found(**options))
