@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# pyarrow imports pandas, if it is installed, at the first list, scalar or numpy array that it converts.
-#
-# `import pyarrow` does not. `pyarrow.array([...])`, `pyarrow.scalar(...)`, a plain value given to a compute function, and
-# `to_numpy` do, each process anew: half a second and more of processor time in a program that never uses pandas. Arrays
-# made of buffers, numpy.frombuffer over an array's own, and an array's item in place of a scalar do without.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# pyarrow imports pandas, if installed, the first time it converts a list, a scalar or a NumPy array.
+# `import pyarrow` alone does not. `pyarrow.array([...])`, `pyarrow.scalar(...)`, a Python value passed to a compute function,
+# and `to_numpy` all do, which costs each process half a second of CPU time or more even if it never uses pandas.
+# Workaround: build arrays from buffers, read them with numpy.frombuffer, and use an array element instead of a scalar.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages pyarrow==26.0.1 pandas==3.1.2 numpy==2.4.6

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# pyarrow.array of a Python list takes the type of its first value, and changes later ones without an error.
-#
-# Behind a date a datetime loses its time of day; behind a naive datetime one with a zone is moved to UTC and loses the
-# zone; behind one with a zone a naive one is taken for UTC and moved by the offset. The other way round, a date behind a
-# datetime, it fails. A time of day always loses its zone, and a pandas.Timestamp its nanoseconds where the type is given.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# pyarrow.array infers a list's type from its first value, and silently converts later values.
+# After a date, a datetime loses its time of day. After a naive datetime, an aware one is converted to UTC and loses its time
+# zone. After an aware one, a naive one is read as UTC and shifted by the offset. A date after a datetime is an error.
+# A time always loses its time zone, and a pandas.Timestamp loses its nanoseconds if the type is given.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages pyarrow==26.0.1 pandas==3.1.2

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Apache's own avro for Python writes Decimal("1.5") as 0.15, and Decimal("100") as 1.00, into a decimal of scale 2.
-#
-# It writes the digits and drops the exponent, without an error, so every value with fewer decimal places than the schema
-# has comes out too small: by ten for each place that is missing. Decimal("1.50") is right, and fastavro writes all right.
-# What is wrong is the file: every reader finds the small number. Decimal.quantize before the write avoids it.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# Apache's avro for Python writes Decimal("1.5") as 0.15, and Decimal("100") as 1.00, into a decimal of scale 2.
+# It writes the digits and silently drops the exponent, so a value with fewer decimal places than the schema is too small by
+# a factor of ten per missing place. Decimal("1.50") is written correctly, and fastavro writes all of them correctly.
+# The file itself is wrong, so every reader sees the wrong number. Workaround: call Decimal.quantize before writing.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages avro==1.12.2 fastavro==1.14.0

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Of the types of an Avro union that take a value, fastavro writes the first, and Apache's avro the last.
-#
-# No order of the schema is right for both. An id above 2^53 loses its last digit in ["double", "long"] as fastavro writes
-# it, and in ["long", "double"] as avro does. A datetime in [date, timestamp] loses its time of day with fastavro only; in
-# [timestamp, date] avro fails. No other case gives an error, and whoever reads the file finds the changed value.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# If several branches of an Avro union accept a value, fastavro writes the first and Apache's avro the last.
+# No branch order is correct for both. An id above 2^53 loses its last digit in ["double", "long"] with fastavro, and in
+# ["long", "double"] with avro. A datetime in [date, timestamp] loses its time of day only with fastavro; with
+# [timestamp, date], avro fails. No other case raises an error, and readers see the altered value.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages avro==1.12.2 fastavro==1.14.0

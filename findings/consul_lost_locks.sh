@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Two ways to learn that a lock of Consul has changed hands do not tell it.
-#
-# 1. `consul lock -child-exit-code` exits with 2 if its command fails. But if the lock is lost, it ends the command half
-#    way and exits with 0. So `consul lock ... load && publish` publishes what is half done.
-# 2. A key's LockIndex counts its holders, so it looks like a fencing token. But a plain write of the value sets it to 0,
-#    while the session keeps the lock. Three holders in a row get 1, 2 and 1.
-# Seen with Consul 1.7.3, Linux. Needs micromamba, conda-forge and curl. Fails if any of it changes.
+# Two ways of detecting that a Consul lock was lost do not work.
+# 1. `consul lock -child-exit-code` exits with 2 if its command fails. But if the lock is lost, it kills the command and
+#    exits with 0. So `consul lock ... load && publish` publishes incomplete work.
+# 2. A key's LockIndex counts its holders, so it looks like a fencing token. But a plain write of the value resets it to 0
+#    while the session keeps the lock. Three consecutive holders get 1, 2 and 1.
+# Observed with Consul 1.7.3 on Linux. Requires micromamba, conda-forge and curl.
+# The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'kill ${server:-} 2>/dev/null; wait; rm -rf "$here"' EXIT; cd "$here"
 micromamba create -q -y -p "$here/env" -c conda-forge consul=1.7.3

@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# "0 0 1 * 1" is three schedules, by the Python library that reads it, and "0 0 */2 * 1" is three others.
-#
+# Python cron libraries read "0 0 1 * 1" as three different schedules, and "0 0 */2 * 1" as three others.
 #                 0 0 1 * 1                       0 0 */2 * 1
 #     croniter    each 1st, and each Monday       each odd day, and each Monday
 #     cronsim     each 1st, and each Monday       Mondays that are odd days
 #     crontab     Mondays that are the 1st        Mondays that are odd days
 #     APScheduler Tuesdays that are the 1st       Tuesdays that are odd days
-# In 2024 the first runs on 62 days, 3 days, or 1 day, and nobody is warned. cronsim does as Debian's cron does.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# In 2024, the first expression fires on 62 days, 3 days or 1 day, without any warning. cronsim matches Debian's cron.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages \

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
 # DuckDB on a Parquet file from pyarrow: "where not isnan(x)" keeps the NaNs, and "where isnan(x)" finds none.
-#
-# pyarrow leaves NaN out of a column's minimum and maximum, as the format wants. DuckDB concludes that there is no NaN,
-# and drops the filter; "x < 5" keeps NaN in the same way, and "x > 5" loses it. The same rows copied to a table, or to a
-# file by DuckDB itself, give the right answer. So does the first file after PRAGMA disable_optimizer.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# pyarrow excludes NaN from a column's min/max statistics, as the format specifies. DuckDB concludes that there is no NaN
+# and optimizes the filter away. Likewise, "x < 5" keeps NaN and "x > 5" drops it. The results are correct if the rows are
+# copied to a table or to a file written by DuckDB, or after PRAGMA disable_optimizer.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages pyarrow==26.0.1 duckdb==2.0.1

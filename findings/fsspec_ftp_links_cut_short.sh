@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# fsspec reads only the first bytes of a symbolic link on an FTP server that has no MLSD, and raises nothing.
-#
-# It then takes sizes from LIST, where a link is as long as the name of its target, and calls the link a file.
-# For latest.csv -> day.csv with 4000 bytes, `open().read()` gives 7 bytes, and `cat_file()` all 4000. With MLSD both
-# give 4000. So the same program loses rows on one server and not on another.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# fsspec silently truncates a symbolic link's target on an FTP server without MLSD.
+# It falls back to LIST, where a link's size is the length of its target's name, and reports the link as a file.
+# For latest.csv -> day.csv with 4000 bytes, `open().read()` returns 7 bytes, and `cat_file()` all 4000. With MLSD, both
+# return 4000. So the same program loses rows on one server but not on another.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages fsspec==2026.9.0 pyftpdlib==2.2.0

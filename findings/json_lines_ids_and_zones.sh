@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# JSON lines read as columns: one row's value changes another's, without an error.
-#
-# An id above 2^53 loses its last digit as soon as any other row has a fraction in that column: pyarrow, pandas, Polars
-# and DuckDB alike. And pyarrow makes a timestamp of text that looks like one, moves it to UTC and drops the zone; with
-# one row that is no timestamp, all rows of the column are text again, as they were written.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any reader does other than written here.
+# When JSON Lines is read into columns, one row's value can silently change another's.
+# An id above 2^53 loses its last digit if any other row has a fraction in that column, in pyarrow, pandas, Polars and
+# DuckDB alike. pyarrow also parses strings that look like timestamps, converts them to UTC and drops the time zone. If one
+# row is not a timestamp, the whole column stays as the original strings.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages \

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Locks of two clients of one server: in ZooKeeper kazoo's and Curator's, in etcd those of etcd3gw and etcdctl, are both held.
-#
-# They bear the same name, and each client keeps others of its own kind away. But kazoo looks only for nodes that end in
-# __lock__NUMBER, and Curator sorts all nodes by what follows "lock-", which kazoo's lack. etcd3gw makes one key, /locks/NAME,
-# where etcdctl and Go's package `concurrency` queue up below NAME/. So a Python script and a Spark job, or a cron line,
-# change the same data at once, and no client says a word.
-# Way out: kazoo's Lock(..., extra_lock_patterns=["-lock-"]) waits for Curator, though Curator still does not wait for kazoo.
-# Seen with the versions below, ZooKeeper 3.8.0, Curator 5.4.0, etcd 3.4.23, Java 17. Fails if any of it changes.
-# Needs PyPI, and of Debian 12: zookeeper libcurator-recipes-java default-jdk-headless etcd-server etcd-client
+# Two client libraries can hold the same lock at once: kazoo and Curator in ZooKeeper, etcd3gw and etcdctl in etcd.
+# Each library excludes only its own clients. kazoo considers only nodes that end in __lock__NUMBER, and Curator sorts all
+# nodes by what follows "lock-", which kazoo's nodes lack. etcd3gw creates a single key, /locks/NAME, whereas etcdctl and Go's
+# `concurrency` package queue under NAME/. So a Python script and a Spark job or cron job can modify the same data
+# concurrently, without any error.
+# Workaround: kazoo's Lock(..., extra_lock_patterns=["-lock-"]) waits for Curator, but Curator still does not wait for kazoo.
+# Observed with the versions below, ZooKeeper 3.8.0, Curator 5.4.0, etcd 3.4.23 and Java 17.
+# Requires PyPI and these Debian 12 packages: zookeeper libcurator-recipes-java default-jdk-headless etcd-server etcd-client.
+# The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); servers=(); trap 'kill "${servers[@]}" 2> /dev/null || true; wait; rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages kazoo==2.11.0 etcd3gw==2.8.0

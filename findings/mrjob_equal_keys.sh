@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# mrjob: whether the values of the keys 1 and 1.0 come to one reducer call depends on the number of cores.
-#
-# It sorts the keys as JSON text, splits them by their text, and groups equal neighbours as Python compares them. So 1 and
-# 1.0 are one key on one core and two keys on two. Even on one core, [1, 2] and [1.0, 2] are one key only as long as no
-# other, such as [1, 5], sorts between them. Numbers that come from JSON or a division are easily of both kinds.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# In mrjob, whether the keys 1 and 1.0 reach the same reducer call depends on the number of cores.
+# It sorts and partitions keys by their JSON text, but groups adjacent keys by Python equality. So 1 and 1.0 are one key on
+# one core, and two keys on two cores. Even on one core, [1, 2] and [1.0, 2] are one key only if no other key, such as
+# [1, 5], sorts between them. Numbers from JSON or from a division often mix both types.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages mrjob==0.7.4

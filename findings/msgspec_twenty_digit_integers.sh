@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# msgspec 0.18.6 decodes some valid JSON integers of 20 digits to another number, without an error.
-#
-# 19982116384115206685 comes back as 1535372310405655069, which is the value modulo 2**64. Its neighbours 2**64 and
-# 10**20 come back exactly, so a test of the usual boundaries misses it. Version 0.19.0 decodes all of them exactly.
-# Seen with Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# msgspec 0.18.6 silently decodes some valid 20-digit JSON integers to the wrong number.
+# 19982116384115206685 is decoded as 1535372310405655069, its value modulo 2**64. The nearby values 2**64 and 10**20 are
+# decoded exactly, so the usual boundary tests miss it. Version 0.19.0 decodes all of them exactly.
+# Observed on Python 3.11 and Linux. Requires PyPI.
+# The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 for version in 0.18.6 0.19.0; do

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# A directory of Parquet files whose column differs in type: DuckDB rounds what does not fit, all others refuse.
-#
-# Writers that infer types make such files easily: of 1.5 and 1.55 pyarrow makes decimal(2,1) and decimal(3,2). DuckDB
-# takes the type of the first file for all: 1.55 becomes 1.6, and among integers 2. With union_by_name=true it widens the
-# type and all is right. A first file with nothing but nulls fails everywhere.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any reader does other than written here.
+# If a column's type differs between Parquet files in a directory, DuckDB rounds values, while other readers fail.
+# Writers that infer types easily produce such files: pyarrow infers decimal(2,1) for 1.5 and decimal(3,2) for 1.55. DuckDB
+# applies the first file's type to all files: 1.55 becomes 1.6, or 2 if the first file has integers. With union_by_name=true,
+# it widens the type correctly. If the first file has only nulls, every reader fails.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages \

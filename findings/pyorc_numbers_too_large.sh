@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# pyorc writes a number that is too large for its ORC column, and reads it back whole; other readers get another number.
-#
-# 8589934592 (2^33) in a column of type int is 8589934592 again for pyorc, and 0 for pyarrow; 70000 in a smallint is 4464.
-# Neither side gives an error, so a test that writes and reads with pyorc passes. Only a tinyint is cut for both.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# pyorc writes an integer that overflows its ORC column and reads it back intact, but other readers get a different value.
+# 8589934592 (2^33) in an int column is 8589934592 for pyorc and 0 for pyarrow; 70000 in a smallint is 4464.
+# Neither side raises an error, so a round-trip test with pyorc passes. Only a tinyint is truncated for both.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages pyorc==0.12.0 pyarrow==26.0.1

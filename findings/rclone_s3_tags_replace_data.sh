@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# `rclone serve s3` 1.73.3 answers three requests with success, and does something else than S3.
-#
-# 1. PutObjectTagging replaces the data of the object with the XML of the tags.
+# `rclone serve s3` 1.73.3 reports success for three requests but behaves differently from S3.
+# 1. PutObjectTagging overwrites the object's data with the tags' XML.
 # 2. DeleteObjectTagging deletes the object.
-# 3. StartAfter counts only if its key exists. Of a, b and c, only c is listed after b. Once b is deleted, a and c are.
-#    So a reader that remembers the last key it has handled gets old keys again.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI, micromamba and conda-forge. Fails if any of it changes.
+# 3. StartAfter is honoured only if its key exists. With keys a, b and c, only c is listed after b. Once b is deleted, both
+#    a and c are. So a reader that resumes from its last processed key sees old keys again.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI, micromamba and conda-forge.
+# The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'kill -9 ${server:-} 2>/dev/null || true; wait 2>/dev/null; rm -rf "$here"' EXIT; cd "$here"
 micromamba create -q -y -p "$here/env" -c conda-forge rclone=1.73.3

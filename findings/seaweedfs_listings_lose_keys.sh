@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# SeaweedFS 4.18 leaves keys out of listings, and says that they are complete.
-#
+# SeaweedFS 4.18 omits keys from listings that it reports as complete.
 # 1. The prefix "in/logs" matches in/logs/... and in/logs2/.... With 999 keys in the first and one in the second, all
-#    1000 are listed. With 1001 and one, the second page stays inside in/logs/: 1001 of 1002 are listed. s3fs sends this
-#    prefix for the glob in/logs*/**/*.csv, so the glob loses a directory when the data has grown. (4.48 lists all.)
-# 2. Keys come directory by directory, not in the order of their bytes: out/a/1 before out/a.txt. StartAfter follows
-#    that order, so nothing is listed after out/a.txt, although out/a/1 is the greater key. (4.48 does the same.)
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI, micromamba and conda-forge. Fails if any of it changes.
+#    1000 are listed. With 1001 and one, the second page stays inside in/logs/, so only 1001 of 1002 are listed. s3fs sends
+#    this prefix for the glob in/logs*/**/*.csv, so the glob loses a directory once the data grows. (4.48 lists all keys.)
+# 2. Keys are listed directory by directory, not in byte order: out/a/1 comes before out/a.txt. StartAfter follows that
+#    order, so nothing is listed after out/a.txt, although out/a/1 is the greater key. (4.48 does the same.)
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI, micromamba and conda-forge.
+# The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'kill -9 ${server:-} 2>/dev/null || true; wait 2>/dev/null; rm -rf "$here"' EXIT; cd "$here"
 micromamba create -q -y -p "$here/env" -c conda-forge seaweedfs=4.18

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# CSV as Spark writes it by default: a quote inside a field stands behind a backslash, not behind another quote.
-# pyarrow, pandas and Polars read other text than was written, without an error, and not all the same; DuckDB finds out.
-#
+# By default, Spark escapes a quote inside a CSV field with a backslash instead of doubling it.
+# pyarrow, pandas and Polars silently misread such fields, and not in the same way. DuckDB detects the dialect.
 #     written   say "hi"          in the file   "say \"hi\""
 #     read      say \hi\""        by pyarrow and pandas
 #               say \hi\          by Polars
-# Spark itself, and whoever sets escape="\\", reads it right. pyarrow can: ParseOptions(escape_char="\\").
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any reader does other than written here.
+# Spark reads it correctly, as does any reader with escape="\\". In pyarrow, use ParseOptions(escape_char="\\").
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages \

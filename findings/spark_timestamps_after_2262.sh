@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# The timestamp 9999-12-31, which many tables have as "valid until", in Parquet as Spark writes it by default (INT96).
-# pyarrow and pandas read a day in 1816, without an error; DuckDB and Polars read what was written.
-#
-# INT96 is a day and the nanoseconds since its midnight. As 64-bit nanoseconds since 1970 it leaves their range in 2262
-# and goes on in 1677. pyarrow is right if told to use microseconds: coerce_int96_timestamp_unit="us".
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any reader does other than written here.
+# pyarrow and pandas silently read the timestamp 9999-12-31 as a day in 1816 from Spark's default Parquet type, INT96.
+# Many tables use that date for "valid until". DuckDB and Polars read it correctly.
+# INT96 stores a day and the nanoseconds since midnight. Converted to 64-bit nanoseconds since 1970, it overflows in 2262
+# and wraps around to 1677. Workaround in pyarrow: coerce_int96_timestamp_unit="us".
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages \

@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Server-sent events: httpx-sse makes an event of a keep-alive, and sseclient-py makes one of half an event.
-#
-# A comment line with an empty line behind it is no event. For httpx-sse it is one, with empty data, but only once the
-# server has sent an id; json.loads then fails on a quiet stream. An event without its empty line, because the connection
-# ended, must be dropped. sseclient-py delivers it: of "data: 1234" it may hand on 12, which is good JSON.
-# Seen with the versions below, Python 3.11, Linux. Needs PyPI. Fails if any of it changes.
+# Server-Sent Events: httpx-sse delivers a keep-alive as an event, and sseclient-py delivers a truncated event.
+# A comment line followed by a blank line is not an event. httpx-sse delivers it with empty data, but only after the server
+# has sent an id, so json.loads fails on an idle stream. An event that lacks its final blank line because the connection
+# closed must be discarded. sseclient-py delivers it: "data: 1234" may arrive as 12, which is valid JSON.
+# Observed with the versions below, on Python 3.11 and Linux. Requires PyPI. The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d); trap 'rm -rf "$here"' EXIT; cd "$here"
 python3 -m pip install --quiet --disable-pip-version-check --target packages \

@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# ZooKeeper: of five servers, one reaches all the others, and these reach only it. No leader is ever elected.
-#
-#     1 ─ 5 ─ 2        Server 5 has a majority, and everybody votes for it. But a server follows only a leader for whom
-#        / \           it has itself seen the votes of a majority. Votes are not passed on, so 1 to 4 see two of them.
-#       3   4          When the links are whole again, the same processes have a leader at once.
-#
-# So a majority that reaches a leader is not enough: each follower must reach a majority too. After a switch has failed
-# half-way, such a group waits for an engineer. Seen with Debian's ZooKeeper 3.8.0 on Linux.
-# Needs root, java, iproute2 and /usr/share/java/zookeeper.jar. Fails if ZooKeeper does other than written here.
+# ZooKeeper never elects a leader if one of five servers reaches all others, and they reach only that one.
+#     1 ─ 5 ─ 2        Server 5 has a quorum, and all servers vote for it. But a server follows a leader only after it
+#        / \           has itself seen a quorum of votes. Votes are not forwarded, so servers 1 to 4 see only two.
+#       3   4          Once the partition heals, the same processes elect a leader immediately.
+# So it is not enough that a quorum reaches the leader: each follower must reach a quorum too. After a partial switch
+# failure, such an ensemble stays down until an operator intervenes. Observed with Debian's ZooKeeper 3.8.0 on Linux.
+# Requires root, java, iproute2 and /usr/share/java/zookeeper.jar.
+# The script fails if the behaviour changes.
 set -euo pipefail
 here=$(mktemp -d)
 clean() {
@@ -21,10 +20,10 @@ for i in 1 2 3 4 5; do
   ip netns add "zf$i"; ip link add "zf$i" type veth peer name eth0 netns "zf$i"; ip link set "zf$i" master zfbr up
   ip -n "zf$i" addr add "10.78.0.$i/24" dev eth0; ip -n "zf$i" link set eth0 up; ip -n "zf$i" link set lo up
 done
-links() {  # WORDS: what happens to the address of each other server, seen from servers 1 to 4.
+links() {  # ARGS: the `ip neigh` operation that servers 1 to 4 apply to each other's addresses.
   for i in 1 2 3 4; do for j in 1 2 3 4; do [ $i = $j ] || ip -n zf$i neigh "$1" 10.78.0.$j dev eth0 "${@:2}"; done; done
 }
-links replace lladdr 02:00:00:00:00:99 nud permanent  # No network card has this address: the packets are lost.
+links replace lladdr 02:00:00:00:00:99 nud permanent  # No interface has this address, so packets are dropped.
 
 for i in 1 2 3 4 5; do
   mkdir "$here/$i"; echo $i > "$here/$i/myid"
@@ -34,7 +33,7 @@ for i in 1 2 3 4 5; do
   ip netns exec zf$i java -Xmx128m -cp /usr/share/java/zookeeper.jar -Dlog4j.rootLogger=OFF \
     org.apache.zookeeper.server.quorum.QuorumPeerMain "$here/$i/zoo.cfg" > "$here/$i/log" 2>&1 &
 done
-seconds_until_a_leader() {  # MOST
+seconds_until_a_leader() {  # TIMEOUT
   for ((s = 0; s < $1; s++)); do
     for i in 1 2 3 4 5; do
       if { exec 3<> /dev/tcp/10.78.0.$i/2181 && printf srvr >&3 && timeout 2 cat <&3; } 2> /dev/null |

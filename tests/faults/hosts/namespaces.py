@@ -71,7 +71,7 @@ class Switch:
 
     def __init__(self, directory: Path, names: Sequence[str]) -> None:
         self.directory = directory
-        self.shared = directory / "shared"
+        self.shared = directory / "storage"
         self.shared.mkdir(parents=True)
         self.addresses = {name: f"10.77.0.{number}" for number, name in enumerate(names, 1)}
         argv = ["unshare", *(_USER if user_namespace() else []), "--net"]
@@ -190,7 +190,7 @@ class Host:
             "mount --bind boot_id /proc/sys/kernel/random/boot_id",
             "mount -t tmpfs shm /dev/shm",
             f"mount --rbind /etc .{_MACHINE}/etc",
-            f"mount --bind ../shared .{_MACHINE}/shared",
+            f"mount --bind ../storage .{_MACHINE}/shared",
         ]
         for path in map(shlex.quote, _hidden_code()):
             lines.append(f"mkdir -p .{path}; mount --rbind {path} .{path}")
