@@ -4,7 +4,7 @@ groups:
   - name: jobrunner
     rules:
       - alert: JobrunnerNoLeader
-        expr: sum by (cluster) (jobrunner_master_leads) < 1
+        expr: sum by (cluster) (jobrunner_master_is_leader) < 1
         for: 10s
         labels: {severity: critical}
         annotations:
@@ -54,8 +54,8 @@ groups:
           summary: "Worker {{ $labels.worker }} was lost {{ $value }} times in an hour"
           description: Its attempts are restarted each time. `jobrunner cluster status` shows why it was lost.
 
-      - alert: JobrunnerNoticeFailed
-        expr: sum by (cluster, sink) (increase(jobrunner_notices_failed_total[1h])) > 0
+      - alert: JobrunnerNotificationFailed
+        expr: sum by (cluster, sink) (increase(jobrunner_notifications_failed_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A job notification to {{ $labels.sink }} could not be delivered"

@@ -218,7 +218,7 @@ class JobHandle:
             attempts |= {info.attempt: info for info in page.attempts}
         return sorted(attempts.values(), key=lambda info: info.token)
 
-    def story(self, task: TaskId | None = None) -> JobHistory:
+    def history(self, task: TaskId | None = None) -> JobHistory:
         """Return the event history of the job, or of one `task`, with timestamps and reasons.
 
         Raises UnknownJob if the cluster has no record of the job.
@@ -229,6 +229,8 @@ class JobHandle:
             page = self._connection.call(GetHistory(self.id, task, events[-1].number), JobHistory)
             events += page.events
         return JobHistory(events, page.dropped, page.now)
+
+    story = history  # Old name.
 
 
 def result_of(status: JobStatus) -> JobResult:

@@ -2,7 +2,7 @@
 
     app.py       command table; maps errors to messages and exit statuses
     run.py       run, submit, wait                  clusters.py  cluster, master, worker
-    jobs.py      jobs, status, kill, priority, story
+    jobs.py      jobs, status, kill, priority, history
     outputs.py   verify, recover, gc                web.py       ui, token
     doctor.py, kv.py, locks.py, logs.py, masters.py, replay.py, report.py, workers.py: the commands of the same name
     options.py   shared options                     connect.py   locates the cluster and its token

@@ -108,7 +108,7 @@ _COMMANDS = {
     "priority": "jobs.priority",
     "logs": "logs.logs",
     "ui": "web.ui",
-    "story": "jobs.story",
+    "history": "jobs.history",
     "report": "report.report",
     "replay": "replay.replay",
     "verify": "outputs.verify",
@@ -125,6 +125,7 @@ _COMMANDS = {
     "workers": "workers.workers",
     "token": "web.token",
 }
+OLD_COMMANDS = {"story": "history"}  # Old names still work, but --help omits them.
 
 
 def make_app(only: str = "") -> typer.Typer:
@@ -141,13 +142,13 @@ def make_app(only: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_options)
-    for name in (only,) if only else _COMMANDS:
-        module, _, attribute = _COMMANDS[name].partition(".")
+    for name in (only,) if only else (*_COMMANDS, *OLD_COMMANDS):
+        module, _, attribute = _COMMANDS[OLD_COMMANDS.get(name, name)].partition(".")
         command = getattr(import_module(f"jobrunner.cli.{module}"), attribute)
         if isinstance(command, typer.Typer):
-            app.add_typer(command, name=name)
+            app.add_typer(command, name=name, hidden=name in OLD_COMMANDS)
         else:
-            app.command(name)(command)
+            app.command(name, hidden=name in OLD_COMMANDS)(command)
     return app
 
 

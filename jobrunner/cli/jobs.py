@@ -1,4 +1,4 @@
-"""The `jobs`, `status`, `kill`, `priority` and `story` commands."""
+"""The `jobs`, `status`, `kill`, `priority` and `history` commands."""
 
 import sys
 import time
@@ -163,15 +163,12 @@ def priority(
         print(f"job {current.id} is {current.state.value}: it was too late to change its priority", file=sys.stderr)
 
 
-# --- story -----------------------------------------------------------------------------------------------------------
-
-
 LOCK_PREFIX = "lock:"
 CLUSTER = "cluster"
 
 
 @takes_cluster
-def story(
+def history(
     where: ClusterOptions,
     what: Annotated[
         str,
@@ -191,10 +188,10 @@ def story(
 
     \b
     Examples:
-      jobrunner story j-06f0
-      jobrunner story j-06f0/reduce/3
-      jobrunner story lock:warehouse/orders
-      jobrunner story cluster                  worker and leadership changes
+      jobrunner history j-06f0
+      jobrunner history j-06f0/reduce/3
+      jobrunner history lock:warehouse/orders
+      jobrunner history cluster                  worker and leadership changes
     """
     from jobrunner.cli.present import to_json
 
@@ -228,9 +225,9 @@ def _job_history(client: "Client", what: str) -> tuple[object, str]:
 
     wanted = find_path(client, what)
     if isinstance(wanted, AttemptId):
-        events = of_attempt(client.job(wanted.job).story(wanted.task), wanted)
+        events = of_attempt(client.job(wanted.job).history(wanted.task), wanted)
     elif isinstance(wanted, TaskId):
-        events = client.job(wanted.job).story(wanted)
+        events = client.job(wanted.job).history(wanted)
     else:
-        events = client.job(wanted).story()
+        events = client.job(wanted).history()
     return history_view(str(wanted), events), history_text(str(wanted), events)

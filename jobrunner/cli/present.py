@@ -161,7 +161,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
         *_origin_lines(status),
         *_moved_lines(status),
     ]
-    lines += [f"but        {text}" for text in status.not_promised]
+    lines += [f"warning    {text}" for text in status.not_promised]
     lines += [f"excluded   {worker}" for worker in status.excluded]
     sharing = [f"queue {status.queue}"] if status.queue != DEFAULT_QUEUE else []
     sharing += [f"priority {status.priority.value}"] if status.priority != Priority.NORMAL else []

@@ -3,13 +3,15 @@
 All requests are idempotent.
 """
 
+from typing import Annotated
+
 import msgspec
 
 from jobrunner.clock import rfc3339
 from jobrunner.protocol.client import ClusterEventLog, ClusterInfo
 from jobrunner.protocol.locks import LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import Message, Value
-from jobrunner.protocol.views import Time, View
+from jobrunner.protocol.views import DEPRECATED, Time, View
 
 
 class GetSlots(Message, frozen=True):
@@ -221,10 +223,10 @@ class OwnerView(View, frozen=True):
 
 
 class LockView(View, frozen=True):
-    """A lock. `mode` is exclusive, shared, closed (its holder failed) or free (about to be granted).
+    """A lock. `mode` is exclusive, shared, closed (in its lock delay) or free (about to be granted).
 
     `job` is the id of the job that holds the lock. `waiting` is the length of the wait queue, and `waiters` lists its
-    first entries. While the lock is closed, `closed_after` lists the failed holders.
+    first entries. While the lock is closed, `delayed_by` lists the failed holders.
     """
 
     name: str
@@ -233,7 +235,8 @@ class LockView(View, frozen=True):
     holders: list[OwnerView]
     waiting: int
     waiters: list[OwnerView]
-    closed_after: list[OwnerView]
+    delayed_by: list[OwnerView]
+    closed_after: Annotated[list[OwnerView], DEPRECATED]
 
 
 class ForcedView(View, frozen=True):
@@ -264,7 +267,7 @@ def _lock_view(info: LockInfo, now_ms: int) -> LockView:
     holders, waiters, delays = (
         [_owner_view(owner, now_ms) for owner in owners] for owners in (info.holders, info.waiters, info.delays)
     )
-    return LockView(info.name, mode_of(info), info.job or None, holders, info.waiting, waiters, delays)
+    return LockView(info.name, mode_of(info), info.job or None, holders, info.waiting, waiters, delays, delays)
 
 
 def _owner_view(owner: LockOwner, now_ms: int) -> OwnerView:

@@ -36,6 +36,7 @@ from jobrunner.protocol.values import JobSkew, Message, Priority, ResourceReques
 from jobrunner.protocol.worker import Winner
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
+DEPRECATED = msgspec.Meta(extra_json_schema={"deprecated": True})  # Marks the old name of a field.
 
 
 class View(msgspec.Struct, frozen=True):
@@ -107,14 +108,15 @@ class ResourceRequestView(View, frozen=True):
 class ExternalLockView(View, frozen=True):
     """A job's lock in ZooKeeper, etcd or Consul, which excludes cooperating tools from its output.
 
-    `state` is "waiting", "held" or "in doubt". `since` is when the job acquired the lock, or since when it has lacked
-    it.
+    `service` is the lock service's URL. `state` is "waiting", "held" or "in doubt". `since` is when the job acquired
+    the lock, or since when it has lacked it.
     """
 
     name: str
-    guard: str
+    service: str
     state: str
     since: Time
+    guard: Annotated[str, DEPRECATED]
 
 
 class JobView(View, frozen=True):
@@ -123,7 +125,7 @@ class JobView(View, frozen=True):
     `phases` is keyed by task kind, then by phase. `sources` lists the first inputs. `ahead` lists jobs that occupy the
     slots this one is waiting for. `left_s` is the estimated range of remaining seconds, or null if unknown. `lock` is
     null without an external lock. `excluded` lists workers that cannot run some of its tasks. `version` increases with
-    every change.
+    every change. `warnings` lists guarantees that the output store lacks, and cleanup that could not be done.
     """
 
     id: JobId
@@ -133,7 +135,7 @@ class JobView(View, frozen=True):
     waiting_since: Time | None
     waiting_behind: str | None
     output: str
-    not_promised: tuple[str, ...]
+    warnings: tuple[str, ...]
     submitted_at: Time
     finished_at: Time | None
     stages: list[StageView]
@@ -147,7 +149,7 @@ class JobView(View, frozen=True):
     queue: str
     priority: Priority
     slots_max: int | None
-    needs: ResourceRequestView
+    resources: ResourceRequestView
     sources: tuple[str, ...]
     written: OutputTotals
     ahead: tuple[JobAhead, ...]
@@ -155,6 +157,8 @@ class JobView(View, frozen=True):
     lock: ExternalLockView | None
     excluded: tuple[ExcludedWorker, ...]
     version: int
+    not_promised: Annotated[tuple[str, ...], DEPRECATED]
+    needs: Annotated[ResourceRequestView, DEPRECATED]
 
 
 class JobsView(View, frozen=True):
@@ -168,6 +172,7 @@ _ATTEMPT_KEYS = ("started", "failed", "lost", "superseded")  # Always present, e
 
 
 def job_view(status: JobStatus) -> JobView:
+    resources = _resource_request_view(status.needs)
     return JobView(
         id=status.id,
         name=status.name,
@@ -176,7 +181,7 @@ def job_view(status: JobStatus) -> JobView:
         waiting_since=_time(status.waiting_since_ms),
         waiting_behind=status.waiting_behind or None,
         output=status.output,
-        not_promised=status.not_promised,
+        warnings=status.not_promised,
         submitted_at=rfc3339(status.submitted_ms),
         finished_at=_time(status.finished_ms),
         stages=[_stage_view(stage) for stage in status.stages],
@@ -195,7 +200,7 @@ def job_view(status: JobStatus) -> JobView:
         queue=status.queue,
         priority=status.priority,
         slots_max=status.slots_max or None,
-        needs=_resource_request_view(status.needs),
+        resources=resources,
         sources=status.sources,
         written=status.written,
         ahead=status.ahead,
@@ -203,11 +208,15 @@ def job_view(status: JobStatus) -> JobView:
         lock=_lock_view(status.lock),
         excluded=status.excluded,
         version=status.version,
+        not_promised=status.not_promised,
+        needs=resources,
     )
 
 
 def _lock_view(lock: ExternalLockStatus | None) -> ExternalLockView | None:
-    return None if lock is None else ExternalLockView(lock.name, lock.guard, lock.state, rfc3339(lock.since_ms))
+    if lock is None:
+        return None
+    return ExternalLockView(lock.name, lock.guard, lock.state, rfc3339(lock.since_ms), guard=lock.guard)
 
 
 def _time(unix_ms: int | None) -> str | None:

@@ -31,7 +31,7 @@ async def master_metrics(
     usage = parts.driver.usage()
     metrics = [
         build_info(),
-        gauge("master_leads", "1 if this master is the leader.", status.role == RoleName.LEADER),
+        gauge("master_is_leader", "1 if this master is the leader.", status.role == RoleName.LEADER),
         gauge("raft_applied_index", "Index of the last log entry applied by this master.", status.applied_index),
         gauge("raft_log_bytes", "Size of the log on this master's disk, without snapshots.", usage.log_bytes),
         gauge("raft_peer_connected", "1 if this master is connected to the peer.",
@@ -93,8 +93,8 @@ def _notifications(state: MasterState) -> Iterator[Metric]:
     none = {(sink,): 0.0 for sink in state.outbox.wanted}
     pending = Counter((one.sink,) for notifications in state.outbox.pending.values() for one in notifications)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
-    yield gauge("notices_pending", "Notifications awaiting delivery.", none | pending, ("sink",))
-    yield counter("notices_failed", "Notifications dropped after failed delivery.", none | given_up, ("sink",))
+    yield gauge("notifications_pending", "Notifications awaiting delivery.", none | pending, ("sink",))
+    yield counter("notifications_failed", "Notifications dropped after failed delivery.", none | given_up, ("sink",))
 
 
 def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:

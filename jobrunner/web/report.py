@@ -35,7 +35,7 @@ def collect(get: Get, job: str) -> dict[str, Any]:
 
     path = f"jobs/{job}"
     status = ask(path)
-    ask(f"{path}/story")
+    ask(f"{path}/history")
     ask(f"{path}/parts")
     ask(f"jobs?name={quote(status['name'], safe='')}&limit=20")
     ask("cluster")

@@ -226,7 +226,7 @@ class HistoryQuery(JobPath, frozen=True):
     after: Number = 0
 
 
-async def get_story(source: Source, params: HistoryQuery, caller: Caller) -> HistoryView:
+async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> HistoryView:
     """Get the event history of a job or one of its tasks."""
     task = _task(params.id, params.task)
     query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
@@ -351,7 +351,7 @@ class ClusterEventsQuery(ClusterQuery, frozen=True):
     after: Number = 0
 
 
-async def get_chronicle(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
+async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
     """Get the cluster event log."""
     return cluster_events_view(
         await ask(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterEventLog)
@@ -453,7 +453,7 @@ async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> 
     If `job` is given, these replace `jobs` and `cluster`:
 
     - `job`: the job changed.
-    - `story`: {"events": [...]} with the job's new history events. The first contains the whole retained history.
+    - `history`: {"events": [...]} with the job's new history events. The first contains the whole retained history.
     """
     job = None if params.job is None else parse_job_id(params.job)
     return StreamResult(lambda request: STREAMS.serve(request, source, job))
@@ -472,7 +472,7 @@ TABLE = Table(
         Route("GET", "/jobs", JobsQuery, JobsView, list_jobs),
         Route("POST", "/jobs", SubmitBody, JobView, submit_job, _SUBMIT, created=True, waits=True),
         Route("GET", "/jobs/{job}", JobPath, JobView, get_job),
-        Route("GET", "/jobs/{job}/story", HistoryQuery, HistoryView, get_story),
+        Route("GET", "/jobs/{job}/history", HistoryQuery, HistoryView, get_history, old_paths=("/jobs/{job}/story",)),
         Route("GET", "/jobs/{job}/attempts", AttemptsQuery, AttemptsView, list_attempts),
         Route("GET", "/jobs/{job}/attempts/{stage}/{partition}/{attempt}/log", LogQuery, _TEXT, get_log, waits=True),
         Route("GET", "/jobs/{job}/stages/{stage}/columns", ColumnsQuery, ColumnsView, get_columns),
@@ -481,7 +481,14 @@ TABLE = Table(
         Route("POST", "/jobs/{job}/kill", KillBody, JobView, kill_job, _SUBMIT, waits=True),
         Route("POST", "/jobs/{job}/priority", PriorityBody, JobView, set_priority, _SUBMIT, waits=True),
         Route("GET", "/cluster", ClusterQuery, ClusterView, get_cluster, waits=True),
-        Route("GET", "/cluster/story", ClusterEventsQuery, ClusterEventsView, get_chronicle),
+        Route(
+            "GET",
+            "/cluster/history",
+            ClusterEventsQuery,
+            ClusterEventsView,
+            get_cluster_history,
+            old_paths=("/cluster/story",),
+        ),
         Route("POST", "/workers/{worker}/drain", WorkerBody, DrainingView, drain_worker, _OPERATE, waits=True),
         Route("POST", "/workers/{worker}/resume", WorkerBody, DrainingView, resume_worker, _OPERATE, waits=True),
         Route("POST", "/masters/{master}/lead", MasterBody, LeaderView, transfer_leadership, _OPERATE, waits=True),

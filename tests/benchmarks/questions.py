@@ -53,8 +53,8 @@ def questions(tasks: int) -> dict[str, msgspec.Struct]:
         "attempts, from the middle on": GetAttempts(LARGE_JOB, after=f"{REDUCES}/{tasks // 4}"),
         "attempts of the last task": GetAttempts(LARGE_JOB, TaskId(LARGE_JOB, MAPS, tasks - 1)),
         "columns of 32,768 tasks": GetColumns(LARGE_JOB, MAPS, tasks // 2),
-        "story": GetHistory(LARGE_JOB),
-        "chronicle of the cluster": GetClusterEvents(),
+        "job history": GetHistory(LARGE_JOB),
+        "cluster event log": GetClusterEvents(),
         "where map outputs are, one page": GetMapOutputs(LARGE_JOB, MAPS, 0),
     }
 

@@ -59,7 +59,7 @@ def warm(cluster: LocalCluster, root: Path, source: Path, number: int, phases: P
     phases["submit returned"].append(time.time() - began)
     handle.wait()
     phases["wait returned"].append(time.time() - began)
-    for event in handle.story().events:
+    for event in handle.history().events:
         where = f"{event.stage} " if event.stage else ""
         phases[f"  {where}{event.what}"].append(max(0.0, event.at_ms / 1000 - began))
 

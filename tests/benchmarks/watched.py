@@ -60,7 +60,7 @@ class Reader:
         await self._get(path)
         began = time.monotonic()
         if began >= self._whole_at:
-            parts = ["cluster", f"{path}/attempts?failed=true", f"{path}/story", f"{path}/stages/map/columns"]
+            parts = ["cluster", f"{path}/attempts?failed=true", f"{path}/history", f"{path}/stages/map/columns"]
             await asyncio.gather(*map(self._get, parts))
             self._whole_at = time.monotonic() + max(WHOLE_S, WHOLE_PAUSE * (time.monotonic() - began))
 

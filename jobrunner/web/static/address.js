@@ -1,11 +1,11 @@
-// The address holds all that the page shows. So a link shows the same to somebody else.
+// Routing. The URL holds the whole view state, so links can be shared.
 //
-//   ?job=J                     a job; from, to: the seconds of it that the timeline shows
-//   ?job=J&attempt=map/0/3     an attempt; without its number, the task's last one
+//   ?job=J                     a job; from, to: the timeline's range in seconds
+//   ?job=J&attempt=map/0/3     an attempt; without a number, the task's last attempt
 //   ?view=cluster, ?view=locks
-//   nothing                    jobs; state, find: only some of them
+//   nothing                    the job list; state, find: filters
 //
-// tz=utc shows times in UTC. A report is a file, so there all this comes after a "#".
+// tz=utc shows times in UTC. A saved report is a local file, so it keeps the query after "#".
 
 export const recorded = document.getElementById("recorded");
 const MARK = recorded ? "#" : "?";
@@ -21,7 +21,7 @@ export function href(at) {
   return MARK + new URLSearchParams(given).toString().replaceAll("%2F", "/");
 }
 
-// Show another address. `replace`: the browser's "back" skips the present one.
+// Navigate to a URL. With `replace`, no browser history entry is added.
 export function go(address, { replace = false } = {}) {
   history[replace ? "replaceState" : "pushState"](null, "", address);
   dispatchEvent(new Event("popstate"));

@@ -1,12 +1,12 @@
-// Asks the cluster, or the report in which the page lies, and tells when something has changed.
+// The REST client and the event stream. In a saved report, responses come from the embedded JSON.
 
 import { recorded } from "./address.js";
 
-let heard = ""; // Id of the last event. An answer that is as new may be one that somebody else has got.
+let lastEventId = ""; // Lets the master serve a cached response that is at least this recent.
 
-const answers = recorded && JSON.parse(recorded.textContent);
+const responses = recorded && JSON.parse(recorded.textContent);
 
-// An error of the cluster in words for people. Its `status` is 0 if nobody has answered.
+// An API error with a user-facing message. `status` is 0 if there was no response.
 export class Problem extends Error {
   constructor(status, detail) {
     super(detail);
@@ -14,77 +14,76 @@ export class Problem extends Error {
   }
 }
 
-async function ask(method, path, body) {
-  const options = { method, headers: { Accept: "application/json", ...heard && { "jobrunner-index": heard } } };
+async function request(method, path, body) {
+  const options = { method, headers: { Accept: "application/json", ...lastEventId && { "jobrunner-index": lastEventId } } };
   if (body) {
     options.headers["Content-Type"] = "application/json";
     options.body = JSON.stringify(body);
   }
-  let answer;
+  let response;
   try {
-    answer = await fetch(path, options);
+    response = await fetch(path, options);
   } catch {
-    throw new Problem(0, "the master that serves this page does not answer");
+    throw new Problem(0, "the master that serves this page is not responding");
   }
-  if (answer.ok) return answer;
-  const problem = await answer.json().catch(() => ({}));
-  throw new Problem(answer.status, problem.detail ?? `${answer.status} ${answer.statusText}`);
+  if (response.ok) return response;
+  const problem = await response.json().catch(() => ({}));
+  throw new Problem(response.status, problem.detail ?? `${response.status} ${response.statusText}`);
 }
 
-// `path` is below /api/v1. The addresses are relative, so any path of a proxy works.
+// `path` is relative to /api/v1. URLs are relative, so the UI works under any proxy prefix.
 export async function get(path) {
-  if (!answers) return (await ask("GET", `api/v1/${path}`)).json();
-  if (path in answers) return answers[path];
-  throw new Problem(404, "this report does not have it");
+  if (!responses) return (await request("GET", `api/v1/${path}`)).json();
+  if (path in responses) return responses[path];
+  throw new Problem(404, "not included in this report");
 }
 
-// The text of a log from `offset` on: {text, next, skipped, origin}. A negative offset counts from the end.
+// Fetch a log starting at `offset`: {text, next, skipped, origin}. A negative offset counts from the end.
 export async function getLog(attempt, stream, offset) {
   const [job, ...rest] = attempt.split("/");
   const path = `jobs/${job}/attempts/${rest.join("/")}/log?stream=${stream}`;
-  if (answers) return { text: answers[path] ?? "", next: 0, origin: "" };
-  const answer = await ask("GET", `api/v1/${path}&offset=${offset}`);
-  const bytes = await answer.arrayBuffer();
-  const from = Number(answer.headers.get("jobrunner-log-offset") ?? Math.max(0, offset));
+  if (responses) return { text: responses[path] ?? "", next: 0, origin: "" };
+  const response = await request("GET", `api/v1/${path}&offset=${offset}`);
+  const bytes = await response.arrayBuffer();
+  const from = Number(response.headers.get("jobrunner-log-offset") ?? Math.max(0, offset));
   return { text: new TextDecoder().decode(bytes), next: from + bytes.byteLength, skipped: from > 0 && offset < 0,
-           origin: answer.headers.get("jobrunner-log-from") };
+           origin: response.headers.get("jobrunner-log-from") };
 }
 
-export const post = async (path, body = {}) => (await ask("POST", `api/v1/${path}`, body)).json();
+export const post = async (path, body = {}) => (await request("POST", `api/v1/${path}`, body)).json();
 
-// Who one is: {role, user}. With a ticket or a token, one becomes somebody else.
-export const login = async (proof) => (await ask(proof ? "POST" : "GET", "login", proof)).json();
+// Return the current identity: {role, user}. With a ticket or a token, sign in first.
+export const login = async (proof) => (await request(proof ? "POST" : "GET", "login", proof)).json();
 
-// --- events --------------------------------------------------------------------------------------------------------
-// A browser opens few connections to a host. So one tab reads the events and passes them on to the others. When it
+// Browsers limit the connections per host, so one tab reads the events and broadcasts them to the others. When it
 // closes, another one takes over.
 
 const NAME = `jobrunner-events ${new URL(".", document.baseURI).pathname}`;
-const KINDS = ["jobs", "job", "story", "cluster", "reset"];
-const AGAIN_MS = 2000;
+const KINDS = ["jobs", "job", "history", "cluster", "reset"];
+const RECONNECT_MS = 2000;
 
-// Call `tell(kind, data)` for every event. The kinds "open" and "lost" say whether events come at all.
-export function follow(tell) {
-  if (answers) return;
+// Call `listener(kind, data)` for every event. The kinds "open" and "lost" report the state of the stream.
+export function follow(listener) {
+  if (responses) return;
   const channel = new BroadcastChannel(NAME);
-  let state = null; // Only of the tab that reads.
+  let state = null; // Set only in the tab that reads the stream.
   const pass = (kind, data, id) => {
     if (kind === "open" || kind === "lost") state = kind;
     channel.postMessage([kind, data, id]);
-    hear(kind, data, id);
+    dispatch(kind, data, id);
   };
-  const hear = (kind, data, id = "") => {
-    heard = id;
-    tell(kind, data);
+  const dispatch = (kind, data, id = "") => {
+    lastEventId = id;
+    listener(kind, data);
   };
   channel.onmessage = ({ data: [kind, data, id] }) => {
-    if (kind !== "hello") hear(kind, data, id);
+    if (kind !== "hello") dispatch(kind, data, id);
     else if (state) channel.postMessage([state]);
   };
   channel.postMessage(["hello"]);
   const never = () => new Promise(() => stream(pass));
   if (navigator.locks) navigator.locks.request(NAME, never);
-  else never(); // Without TLS, only pages of this machine have locks.
+  else never(); // The Web Locks API requires TLS or localhost.
 }
 
 function stream(pass) {
@@ -92,7 +91,7 @@ function stream(pass) {
   source.onopen = () => pass("open");
   source.onerror = () => {
     pass("lost");
-    if (source.readyState === EventSource.CLOSED) setTimeout(() => stream(pass), AGAIN_MS);
+    if (source.readyState === EventSource.CLOSED) setTimeout(() => stream(pass), RECONNECT_MS);
   };
   for (const kind of KINDS) source.addEventListener(kind, (event) => pass(kind, JSON.parse(event.data), event.lastEventId));
 }

@@ -1,7 +1,7 @@
-// Shows the view that the address names, and keeps it fresh.
+// Renders the view for the current URL and keeps it up to date.
 //
-//   address ──► view.load ──► data ──► view.view ──► what is on the screen
-//                  ▲ events, or every few seconds where there are none
+//       URL ──► view.load ──► data ──► view.view ──► DOM
+//                  ▲ on events, or by polling if there is no event stream
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
 import { follow, get, login, Problem } from "./api.js";
@@ -15,18 +15,18 @@ import * as job from "./job.js";
 import * as jobs from "./jobs.js";
 import * as locks from "./locks.js";
 
-const OFTEN_MS = 1000; // After an event, ask at most this often,
-const PAUSE = 10; // and pause so many times as long as the last answers took. A busy master is asked seldom.
-const SELDOM_MS = 5000; // Without events, ask this often.
-const HEAD_MS = 2000; // The head of the page is not loaded more often.
-const SILENT_MAX = 2; // Requests in a row without any answer. Then another master is asked.
-const KEPT_MAX = 20; // Views that "back" shows at once.
+const REFRESH_MS_MIN = 1000; // Minimum interval between refreshes.
+const BACKOFF = 10; // The interval as a multiple of the last load time, so that a busy master is polled less.
+const POLL_MS = 5000; // Polling interval without an event stream.
+const HEAD_MS = 2000; // Minimum interval between reloads of the header.
+const FAILURES_MAX = 2; // Consecutive requests without a response before failing over to another master.
+const CACHED_MAX = 20; // Views cached for the browser's back button.
 
-const kept = new Map(); // Address -> data.
-let at, view, data, problem, soonest = 0, busy = false, again = false, timer, streaming = false, refused = "", silent = 0, headAt = 0, headTimer = null, frame = null;
+const cache = new Map(); // URL -> data.
+let at, view, data, problem, soonest = 0, busy = false, again = false, timer, streaming = false, refused = "", failures = 0, headAt = 0, headTimer = null, frame = null;
 let known = { cluster: null, role: "view", user: "" };
 
-// Add to the data of a view. Another view may be shown meanwhile.
+// Return a function that updates a view's data, and redraws only if that view is still shown.
 const putter = (target) => (change) => {
   Object.assign(target, change);
   if (target === data) draw();
@@ -40,10 +40,10 @@ function open() {
   const address = href({ ...at, from: "", to: "", tz: "" });
   if (address === before) return draw(); // Only the timeline or the time zone has changed.
   view = at.attempt ? attempt : at.job ? job : { cluster, locks }[at.view] ?? jobs;
-  data = kept.get(address) ?? {};
-  kept.delete(address);
-  kept.set(address, data);
-  if (kept.size > KEPT_MAX) kept.delete(kept.keys().next().value);
+  data = cache.get(address) ?? {};
+  cache.delete(address);
+  cache.set(address, data);
+  if (cache.size > CACHED_MAX) cache.delete(cache.keys().next().value);
   [problem, busy] = [null, false];
   if (before) scrollTo(0, 0);
   draw();
@@ -59,30 +59,30 @@ async function refresh() {
   loadHead();
   try {
     await view.load(at, putter(target), target);
-    silent = 0;
+    failures = 0;
     if (target === data) problem = null;
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
-    silent = error.status ? 0 : silent + 1;
-    if (silent >= SILENT_MAX) moveOn();
+    failures = error.status ? 0 : failures + 1;
+    if (failures >= FAILURES_MAX) failOver();
     if (target === data) problem = error;
   } finally {
     if (target === data) {
       busy = false;
-      soonest = Date.now() + Math.min(SELDOM_MS, Math.max(OFTEN_MS, PAUSE * (Date.now() - began)));
+      soonest = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * (Date.now() - began)));
       draw();
-      const wait = again || silent ? soonest - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : SELDOM_MS);
+      const wait = again || failures ? soonest - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);
       if (wait && !recorded) timer = setTimeout(() => (document.hidden ? null : refresh()), wait);
     }
   }
 }
 
-// Events and views may ask for it at any time. While no master leads, ask again.
+// Load the header's data, throttled. Retry while there is no leader.
 function loadHead() {
   if (recorded || headTimer) return;
   headTimer = setTimeout(async () => {
     headAt = Date.now() + HEAD_MS;
-    headTimer = null; // An event that comes now is newer than the answer.
+    headTimer = null; // An event that arrives from now on is newer than the response.
     const cluster = await get("cluster").catch((problem) => problem);
     const failed = cluster instanceof Problem;
     if (!failed) known = { ...known, cluster };
@@ -91,15 +91,15 @@ function loadHead() {
   }, Math.max(0, headAt - Date.now()));
 }
 
-// Every master has the same pages. `jobrunner ui` and proxies find another one themselves.
-function moveOn() {
+// Every master serves the same UI. `jobrunner ui` and proxies do their own failover.
+function failOver() {
   const masters = known.cluster?.masters ?? [];
   const others = masters.filter((master) => master.address !== location.host && master.role !== "down");
   const next = others.find((master) => master.role === "leader") ?? others[0];
   if (next && others.length < masters.length) location.replace(`http://${next.address}${location.pathname}${location.search}`);
 }
 
-// Draw once for all that has changed since the last frame.
+// Coalesce redraws into one per animation frame.
 function draw() {
   frame ??= requestAnimationFrame(() => { frame = null; paint(); });
 }
@@ -120,7 +120,7 @@ const signIn = () => html`
     await enter({ token: event.target.token.value.trim() });
   }}>
     <h1>Sign in</h1>
-    <p>On the machine that has the cluster's token, <code>jobrunner ui</code> opens this page for you. Or enter a token of
+    <p>Run <code>jobrunner ui</code> on a machine that has the cluster's token, or enter an access token from
       <code>jobrunner token create</code>.</p>
     ${refused ? html`<p class="bad" role="alert">${refused}</p>` : nothing}
     <label>Token <input name="token" type="password" autocomplete="current-password" required></label>
@@ -138,12 +138,12 @@ async function enter(body) {
   }
 }
 
-function heard(kind, data) {
+function onEvent(kind, data) {
   loadHead();
   if (kind === "open" || kind === "lost") {
     const lost = streaming && kind === "lost";
     streaming = kind === "open";
-    if (lost || streaming) refresh(); // What happened in between had no event.
+    if (lost || streaming) refresh(); // Events may have been missed.
   } else if (kind === "reset" || (view.events.has(kind) && !(at.job && data.jobs?.every((job) => job.id !== at.job)))) {
     clearTimeout(timer);
     timer = setTimeout(refresh, Math.max(0, soonest - Date.now()));
@@ -154,7 +154,7 @@ async function start() {
   const ticket = location.hash.startsWith("#t=") && !recorded && location.hash.slice(3);
   if (ticket) {
     history.replaceState(null, "", location.pathname + location.search);
-    await login({ ticket }).catch((problem) => { refused = problem.message; }); // The cookie of before may still be good.
+    await login({ ticket }).catch((problem) => { refused = problem.message; }); // An earlier cookie may still be valid.
   }
   if (recorded) known.cluster = await get("cluster");
   else login().then((who) => { known = { ...known, ...who }; draw(); }, () => {});
@@ -163,11 +163,11 @@ async function start() {
   document.addEventListener("visibilitychange", () => { if (!document.hidden && !recorded) refresh(); });
   listen({ go, href, read });
   open();
-  follow(heard);
-  setInterval(() => { if (!document.hidden && !recorded) draw(); }, 1000); // Ages grow.
+  follow(onEvent);
+  setInterval(() => { if (!document.hidden && !recorded) draw(); }, 1000); // Update elapsed times.
 }
 
-// Links change the view without loading the page anew. A click on a row is a click on its link.
+// Follow links without a page load. Clicking a row follows its link.
 function click(event) {
   if (event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey) return;
   const row = event.target.closest("a, button, input, summary") ? null : event.target.closest("[data-row]");

@@ -1,4 +1,4 @@
-// An attempt: how it ended, and all that it printed. While it runs, the text grows.
+// The attempt view: its outcome and its log, which is followed while the attempt runs.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { get, getLog } from "./api.js";
@@ -9,9 +9,9 @@ import { cause, fileName, LIVE, origin, recordPlace, seconds, task } from "./wor
 import "./log.js";
 
 const STREAMS = ["stdout", "stderr"];
-const FIRST_BYTES = 262144; // Of a longer log, the end.
+const FIRST_BYTES = 262144; // Only the tail of a longer log is loaded.
 
-export const events = new Set(["job", "jobs", "story"]);
+export const events = new Set(["job", "jobs", "history"]);
 
 export const title = (data, at) => at.attempt;
 
@@ -26,13 +26,13 @@ export async function load(at, put, data) {
   await Promise.all(STREAMS.map(async (stream) => {
     const before = data.logs?.[stream] ?? { text: "", next: -FIRST_BYTES };
     if (before.ended) return;
-    const piece = await getLog(wanted.attempt, stream, before.next).catch((problem) => ({ text: "", problem: problem.message }));
-    const log = { ...before, ...piece, text: before.text + piece.text, ended: wanted.state !== "running" && !piece.text };
+    const chunk = await getLog(wanted.attempt, stream, before.next).catch((problem) => ({ text: "", problem: problem.message }));
+    const log = { ...before, ...chunk, text: before.text + chunk.text, ended: wanted.state !== "running" && !chunk.text };
     put({ logs: { ...data.logs, [stream]: log } });
   }));
 }
 
-// While an attempt runs, ask for its new lines so often. In ms.
+// Polling interval in ms for the log of a running attempt.
 export const every = (data) => (data.own?.state === "running" ? 1000 : null);
 
 export function view(data, at, { now }) {
@@ -40,7 +40,7 @@ export function view(data, at, { now }) {
   if (!job) return nothing;
   const crumb = html`<p class="crumb"><a href=${href({ job: job.id })}>${job.name}</a></p>`;
   if (!own) return html`${crumb}<h1>${at.attempt}</h1><p class="empty">${number(at) === undefined && LIVE.has(job.state)
-    ? "This task has not begun." : "The masters no longer know this attempt. They keep those that count, and the last failed ones."}</p>`;
+    ? "This task has not started." : "This attempt is no longer retained. The masters keep only winning attempts and recent failures."}</p>`;
   const code = origin(own.traceback);
   const end = own.ended_at ? Date.parse(own.ended_at) : own.state === "running" ? now : null;
   return html`
@@ -51,11 +51,11 @@ export function view(data, at, { now }) {
       ["Record", own.input && html`${own.record ? html`<code class="record">${own.record}</code>` : nothing}
         <span>${recordPlace(own.input)}</span>`],
       ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}<span>${fileName(code.file)} line ${code.line}</span>`],
-      ["Debug it", command(`jobrunner replay ${own.attempt} --pdb`)]])}</section>` : nothing}
+      ["Debug", command(`jobrunner replay ${own.attempt} --pdb`)]])}</section>` : nothing}
     ${facts([
       ["Worker", html`${own.worker_id === null ? "" : `${own.worker_id} `}<small>${own.worker || "gone"}</small>`],
-      ["Began", own.began_at && time(own.began_at)],
-      [own.state === "running" ? "Runs for" : "Took", own.began_at && end && duration((end - Date.parse(own.began_at)) / 1000)],
+      ["Started", own.began_at && time(own.began_at)],
+      [own.state === "running" ? "Running for" : "Duration", own.began_at && end && duration((end - Date.parse(own.began_at)) / 1000)],
     ])}
     ${section("Log", log(own, logs ?? {}), from(logs ?? {}))}
     ${attempts.length > 1 ? section("Attempts of this task", others(job, attempts, own)) : nothing}`;
@@ -70,10 +70,10 @@ function log(own, logs) {
   const text = texts.filter(([, text]) => text).map(([name, text]) => `==> ${name} <==\n${text.replace(/\n?$/, "\n")}`).join("\n");
   if (text) return html`<log-text .text=${text}></log-text>`;
   const loading = STREAMS.some((stream) => !logs[stream]);
-  return html`<p class="empty">${loading ? "Loading…" : own.state === "running" ? "It has printed nothing yet." : "It printed nothing."}</p>`;
+  return html`<p class="empty">${loading ? "Loading…" : own.state === "running" ? "No output yet." : "No output."}</p>`;
 }
 
-const ORIGINS = { worker: "from the worker", store: "from the store of logs", tail: "the worker is gone; these are the last lines, kept by the masters" };
+const ORIGINS = { worker: "from the worker", store: "from the log archive", tail: "the worker is gone; showing the last lines, retained by the masters" };
 
 function from(logs) {
   const known = STREAMS.map((stream) => logs[stream]).filter(Boolean);
@@ -82,7 +82,7 @@ function from(logs) {
 }
 
 const others = (job, attempts, own) => html`
-  <table class="rows"><thead><tr><th>Attempt</th><th>End</th><th>What it said</th><th>Worker</th><th class="number">Began</th><th class="number">Took</th></tr></thead>
+  <table class="rows"><thead><tr><th>Attempt</th><th>Outcome</th><th>Message</th><th>Worker</th><th class="number">Started</th><th class="number">Duration</th></tr></thead>
     <tbody>${attempts.map((one) => html`
       <tr data-row class=${one === own ? "marked" : ""}><td><a href=${href({ job: job.id, attempt: task(one.attempt) })}
           aria-current=${one === own ? "page" : nothing}>${task(one.attempt)}</a></td>

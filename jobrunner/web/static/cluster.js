@@ -1,4 +1,4 @@
-// The cluster: which machine is sick, who leads, and what happened to them.
+// The cluster view: workers, masters and the cluster event log.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
@@ -16,17 +16,17 @@ export const title = () => "cluster";
 
 export async function load(at, put) {
   put({ cluster: await get("cluster") });
-  const found = await get("cluster/story").catch((problem) => {
+  const found = await get("cluster/history").catch((problem) => {
     if (problem instanceof Problem && problem.status === 404) return null;
     throw problem;
   });
-  if (found) put({ story: found.events, dropped: found.dropped });
+  if (found) put({ history: found.events, dropped: found.dropped });
   put({ live: (await get(`jobs?state=queued&state=running&limit=${SHOWN_MAX}`)).jobs });
 }
 
-export const every = () => 5000; // Memory and disk change without an event.
+export const every = () => 5000; // Memory and disk usage change without events.
 
-export function view({ cluster, story, dropped, live, shown = SHOWN_MAX }, at, { now, put, role, reload }) {
+export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, at, { now, put, role, reload }) {
   if (!cluster) return nothing;
   const { masters, workers } = cluster;
   const most = Math.max(...masters.map((master) => master.commit_index));
@@ -43,7 +43,7 @@ export function view({ cluster, story, dropped, live, shown = SHOWN_MAX }, at, {
     ${section("Workers", html`
       ${workers.length > 8 ? grid(workers) : nothing}
       <table class="rows">
-        <thead><tr><th>Worker</th><th>State</th><th>Slots</th><th class="number">Memory</th><th class="number">Disk left</th>
+        <thead><tr><th>Worker</th><th>State</th><th>Slots</th><th class="number">Memory</th><th class="number">Free disk</th>
           <th class="number">Load</th><th>Host</th><th>Address</th>${may ? html`<th><span class="hidden">Actions</span></th>` : nothing}</tr></thead>
         <tbody>${repeat(workers.slice(0, shown), (worker) => worker.id + worker.address, (worker) => html`
           <tr class=${worker.state} id=${`worker-${worker.id}`}><th scope="row">${worker.id}</th>
@@ -57,32 +57,32 @@ export function view({ cluster, story, dropped, live, shown = SHOWN_MAX }, at, {
             ${may ? html`<td>${worker.state === "draining"
               ? html`<button type="button" class="quiet" @click=${act(`workers/${worker.id}/resume`)}>Resume</button>`
               : worker.state === "lost" ? nothing : html`<button type="button" class="quiet" @click=${act(`workers/${worker.id}/drain`,
-                `Drain worker ${worker.id}? It finishes ${worker.running.length} attempts and gets no new ones.`, "Drain it")}>Drain…</button>`}</td>` : nothing}</tr>`)}
+                `Drain worker ${worker.id}? It will finish its ${worker.running.length} running attempts and receive no new ones.`, "Drain")}>Drain…</button>`}</td>` : nothing}</tr>`)}
         </tbody></table>
       ${workers.length > shown ? html`<p><button type="button" class="quiet" @click=${() => put({ shown: shown + SHOWN_MAX })}>Show more of ${count(workers.length)} workers</button></p>` : nothing}`,
       count(workers.length))}
-    ${held.length ? section("Jobs that wait", html`<ol class="story">${held.map((job) => html`
+    ${held.length ? section("Waiting jobs", html`<ol class="history">${held.map((job) => html`
       <li><span class="number">${time(job.submitted_at)}</span><span><a href=${href({ job: job.id })}>${job.name}</a> ${waiting(job, now)}</span></li>`)}</ol>`) : nothing}
     ${section("Masters", html`
       <table class="rows">
-        <thead><tr><th>Master</th><th>Role</th><th class="number">Entries behind</th><th class="number">Disk sync, 99 of 100</th><th>Address</th>
+        <thead><tr><th>Master</th><th>Role</th><th class="number">Entries behind</th><th class="number">Disk sync, p99</th><th>Address</th>
           ${may ? html`<th><span class="hidden">Actions</span></th>` : nothing}</tr></thead>
         <tbody>${masters.map((master) => html`
           <tr><th scope="row">${master.id}</th><td><span class="state ${{ leader: "running", down: "failed" }[master.role] ?? ""}">${master.role}</span></td>
             <td class="number">${master.role === "down" ? "–" : count(Math.max(0, most - master.applied_index))}</td>
             <td class="number">${master.sync_ms ? `${digits(master.sync_ms)} ms` : "–"}</td><td><code>${master.address}</code></td>
             ${may ? html`<td>${master.role === "follower" ? html`<button type="button" class="quiet"
-              @click=${act(`masters/${master.id}/lead`, `Let master ${master.id} lead? Running tasks go on.`, "Let it lead")}>Let it lead…</button>` : nothing}</td>` : nothing}</tr>`)}
+              @click=${act(`masters/${master.id}/lead`, `Transfer leadership to master ${master.id}? Running tasks are not affected.`, "Transfer")}>Make leader…</button>` : nothing}</td>` : nothing}</tr>`)}
         </tbody></table>`, `epoch ${cluster.epoch}`)}
-    ${story?.length ? section("What happened", html`<ol class="story">${[...story].reverse().slice(0, SHOWN_MAX).map((event) => html`
+    ${history?.length ? section("Event log", html`<ol class="history">${[...history].reverse().slice(0, SHOWN_MAX).map((event) => html`
       <li><span class="number">${time(event.at)}</span><span>${event.who} <strong>${event.what}</strong>${event.cause ? html`<small>${event.cause}</small>` : nothing}</span></li>`)}</ol>`,
-      dropped ? `${count(dropped)} older events are no longer kept` : nothing) : nothing}`;
+      dropped ? `${count(dropped)} older events were dropped` : nothing) : nothing}`;
 }
 
 const slots = (worker) => html`<svg class="slots" viewBox="0 0 ${Math.max(1, worker.slots)} 1" preserveAspectRatio="none" aria-hidden="true">
   <rect width=${Math.min(worker.slots, worker.running.length)} height="1"/></svg>`;
 
-// One cell a worker, the fuller the more of its slots are in use.
+// One cell per worker, filled in proportion to its busy slots.
 const grid = (workers) => html`<div class="grid">${workers.map((worker) => html`
   <a class=${worker.state} href="#worker-${worker.id}" title="worker ${worker.id}: ${worker.state}, ${worker.running.length} of ${worker.slots} slots in use">
     <i .style=${`height:${(100 * worker.running.length) / Math.max(1, worker.slots)}%`}></i></a>`)}</div>`;

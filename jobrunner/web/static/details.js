@@ -1,4 +1,4 @@
-// The lower half of the page of a job: pictures that prove the findings, and everything in tables.
+// The lower half of the job view: charts that support the findings, and detailed tables.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { go, href, recorded } from "./address.js";
@@ -6,16 +6,16 @@ import { bytes, clock, count, duration, many } from "./format.js";
 import { findings } from "./findings.js";
 import { section, time } from "./parts.js";
 import { FATES } from "./tasks.js";
-import { alike, attemptsOn, cause, seconds, task } from "./words.js";
+import { byOutcome, attemptsOn, cause, seconds, task } from "./words.js";
 import { lastRuns } from "./jobs.js";
 import "./scatter.js";
 import "./timeline.js";
 
-const SHOWN_MAX = 200; // Rows of a table.
+const SHOWN_MAX = 200; // Rows per table.
 const BARS_MAX = 8;
-const DOTS_MIN = 5; // Fewer tasks say nothing about time and size.
+const DOTS_MIN = 5; // A scatter plot of fewer tasks is not informative.
 
-// Rows with a bar each: [label, value, text, marked]. `line` is a value, at which all rows have a thin line.
+// A bar chart with rows of [label, value, text, marked]. `line` is the value of an optional reference line.
 function bars(rows, { line, name } = {}) {
   const most = Math.max(line ?? 0, ...rows.map(([, value]) => value)) || 1;
   return html`<dl class="bars">${rows.map(([label, value, text, marked]) => html`
@@ -24,7 +24,7 @@ function bars(rows, { line, name } = {}) {
         : html`<b .style=${`left:${(100 * line) / most}%`} title=${name}></b>`}</span><span class="number">${text}</span></dd></div>`)}</dl>`;
 }
 
-const made = new WeakMap(); // Tasks -> what was made of them. The page is drawn every second, and there may be a million.
+const made = new WeakMap(); // Tasks -> derived data. Memoized because the page redraws every second, with up to a million tasks.
 
 function once(tasks, name, make) {
   if (!made.has(tasks)) made.set(tasks, {});
@@ -32,13 +32,13 @@ function once(tasks, name, make) {
 }
 
 function find(data) {
-  if (!data.loaded) return []; // They need all that is known of the job.
+  if (!data.loaded) return []; // Findings need the complete data.
   const start = Date.parse(data.job.submitted_at);
-  const story = (data.story ?? []).map((event) => ({ ...event, since: Date.parse(event.at) - start }));
-  return once(data.tasks, "findings", () => findings({ ...data, story }));
+  const history = (data.history ?? []).map((event) => ({ ...event, since: Date.parse(event.at) - start }));
+  return once(data.tasks, "findings", () => findings({ ...data, history }));
 }
 
-// The worker that the pictures mark, or undefined.
+// The worker to highlight in charts, or undefined.
 const markedOf = (data) => find(data).find((one) => one.worker !== undefined)?.worker;
 
 export function findingsOf(data, at) {
@@ -46,7 +46,7 @@ export function findingsOf(data, at) {
   return found.length ? html`
     <ul class="findings" aria-label="Findings">${found.map((one) => html`
       <li><strong>${one.text}</strong> ${one.advice} ${one.command ? html`<code>${one.command}</code>` : nothing}
-        ${one.to ? html`<a href=${href({ ...at, from: one.from.toFixed(1), to: one.to.toFixed(1) })}>Show it</a>` : nothing}</li>`)}</ul>` : nothing;
+        ${one.to ? html`<a href=${href({ ...at, from: one.from.toFixed(1), to: one.to.toFixed(1) })}>Show on timeline</a>` : nothing}</li>`)}</ul>` : nothing;
 }
 
 export function timeline(data, at, put) {
@@ -57,10 +57,10 @@ export function timeline(data, at, put) {
     const [from, to] = range ? range.map((second) => second.toFixed(3)) : [];
     go(href({ ...at, from, to }), { replace: true });
   };
-  const note = html`${view ? html`<a href=${href({ ...at, from: "", to: "" })}>Show all of it</a>` : "drag to zoom, click an attempt to open it"}${recorded
-    ? nothing : html`, or <a href=${`api/v1/jobs/${job.id}/trace`} download>save it</a> for Perfetto`}`;
+  const note = html`${view ? html`<a href=${href({ ...at, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it"}${recorded
+    ? nothing : html`, or <a href=${`api/v1/jobs/${job.id}/trace`} download>download the trace</a> for Perfetto`}`;
   return section("Timeline", html`
-    <job-timeline role="img" aria-label="Attempts by worker and time. The table below says the same."
+    <job-timeline role="img" aria-label="Attempts by worker and time. The table below has the same data."
       .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), view, onzoom, onopen: opener(data), marked: markedOf(data) }}></job-timeline>
     <details @toggle=${(event) => put({ listed: event.target.open })}><summary>As a table</summary>
       ${data.listed ? longest(data) : nothing}</details>`, note);
@@ -82,8 +82,8 @@ function longest({ job, tasks }) {
   });
   const submitted = Date.parse(job.submitted_at);
   return html`
-    <table class="rows"><caption>${tasks.count > SHOWN_MAX ? `The ${SHOWN_MAX} longest of ${count(tasks.count)} attempts` : "All attempts, the longest first"}</caption>
-      <thead><tr><th>Attempt</th><th>End</th><th>Worker</th><th class="number">Began</th><th class="number">Took</th><th class="number">Read</th><th class="number">Wrote</th></tr></thead>
+    <table class="rows"><caption>${tasks.count > SHOWN_MAX ? `The ${SHOWN_MAX} longest of ${count(tasks.count)} attempts` : "All attempts, longest first"}</caption>
+      <thead><tr><th>Attempt</th><th>Outcome</th><th>Worker</th><th class="number">Started</th><th class="number">Duration</th><th class="number">Read</th><th class="number">Written</th></tr></thead>
       <tbody>${shown.map((at) => html`
         <tr data-row><td><a href=${href({ job: job.id, attempt: name(tasks, at) })}>${name(tasks, at)}</a></td>
           <td>${FATES[tasks.fate[at]]}</td><td>${tasks.worker[at]}</td><td class="number">${clock(submitted + tasks.began[at])}</td>
@@ -99,8 +99,8 @@ export function sizes(data, at, put) {
   const seen = stages.find(([stage]) => stage.name === data.sized) ?? stages[0];
   const choice = stages.length > 1 ? html`<span class="choice">${stages.map(([stage]) => html`
     <button type="button" aria-pressed=${stage === seen[0]} @click=${() => put({ sized: stage.name })}>${stage.name}</button>`)}</span>` : seen[0].name;
-  return section("Time against size", html`
-    <time-size role="img" aria-label="Time of each task by the bytes that it read. The table of the timeline says the same."
+  return section("Duration by input size", html`
+    <time-size role="img" aria-label="Duration of each task by bytes read. The timeline's table has the same data."
       .data=${{ all: tasks, stage: seen[1], submitted: Date.parse(job.submitted_at), onopen: opener(data), marked: markedOf(data) }}></time-size>`, choice);
 }
 
@@ -115,14 +115,14 @@ export function partitions({ job }) {
     `line: the median, ${bytes(skew.median_bytes)}`);
 }
 
-const PHASES = ["read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // As they follow each other.
+const PHASES = ["read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // In execution order.
 
 export function phases({ job }) {
   const rows = Object.entries(job.phases).flatMap(([kind, found]) => Object.entries(found)
     .filter(([, one]) => one.seconds >= 0.001)
     .sort(([one], [other]) => PHASES.indexOf(one) - PHASES.indexOf(other))
     .map(([phase, one]) => [`${kind}: ${phase}`, one.seconds, duration(one.seconds)]));
-  return rows.length ? section("Where the time went", bars(rows), "all attempts that count") : nothing;
+  return rows.length ? section("Time by phase", bars(rows), "winning attempts") : nothing;
 }
 
 export function earlier({ job, runs }) {
@@ -130,7 +130,7 @@ export function earlier({ job, runs }) {
   if (last.length < 2) return nothing;
   const rows = last.reverse().map(([one, took]) =>
     [recorded ? time(one.submitted_at) : html`<a href=${href({ job: one.id })}>${time(one.submitted_at)}</a>`, took, duration(took), one.id === job.id]);
-  return section("Last runs", bars(rows), "of the same name");
+  return section("Last runs", bars(rows), "jobs with the same name");
 }
 
 export function counters({ job }) {
@@ -142,20 +142,20 @@ export function counters({ job }) {
 // JSON.parse rounds larger numbers. `jobrunner status` shows them exactly.
 const counted = (value) => Number.isSafeInteger(value) ? count(value) : `about ${value.toExponential(6)}`;
 
-export function wrong({ job, attempts: all, dropped }) {
-  const attempts = all?.filter((one) => one.state !== "preempted"); // Nothing was wrong with these.
+export function unsuccessful({ job, attempts: all, dropped }) {
+  const attempts = all?.filter((one) => one.state !== "preempted"); // Preemption is not a failure.
   if (!attempts?.length) return nothing;
   const total = attempts.length + (dropped ?? 0);
-  const note = dropped ? `${count(attempts.length)} of ${count(total)} are kept` : count(total);
-  return section("Attempts that went wrong", html`
-    <table class="rows"><thead><tr><th>Why</th><th>What it said</th><th>Attempts</th><th>First one</th></tr></thead>
-      <tbody>${alike(attempts).slice(0, SHOWN_MAX).map((group) => html`
+  const note = dropped ? `${count(attempts.length)} of ${count(total)} retained` : count(total);
+  return section("Unsuccessful attempts", html`
+    <table class="rows"><thead><tr><th>Cause</th><th>Message</th><th>Attempts</th><th>First attempt</th></tr></thead>
+      <tbody>${byOutcome(attempts).slice(0, SHOWN_MAX).map((group) => html`
         <tr data-row><td>${cause(group.state)}</td><td class="wide">${group.message}</td><td>${attemptsOn(group.attempts)}</td>
           <td><a href=${href({ job: job.id, attempt: task(group.attempts[0].attempt) })}>${task(group.attempts[0].attempt)}</a></td></tr>`)}
       </tbody></table>`, note);
 }
 
-// A button for the rows of a table that do not fit. `key` is where the data say that all are wanted.
+// A button that expands a truncated table.
 const rest = (rows, shown, noun, show) => rows.length > shown.length
   ? html`<p><button type="button" class="quiet" @click=${show}>Show all ${many(rows.length, noun)}</button></p>` : nothing;
 
@@ -179,10 +179,10 @@ export function output({ job, parts, files }, put) {
           <td><a href=${href({ job: job.id, attempt: attemptOf(part) })}>${attemptOf(part)}</a></td></tr>`)}</tbody></table>${rest(parts, shown, "file", () => put({ files: Infinity }))}`, job.output);
 }
 
-const STORY_MAX = 24;
+const HISTORY_MAX = 24;
 const ROUTINE = new Set(["assigned", "done"]);
 
-// Events of one kind that follow each other become one: thousands of tasks may have lost the same worker.
+// Collapse consecutive events of the same kind: thousands of tasks may have lost the same worker.
 function grouped(events) {
   const found = [];
   for (const event of events) {
@@ -195,17 +195,17 @@ function grouped(events) {
 
 const named = ({ task, attempt }) => (attempt === null ? task : `${task}/${attempt}`);
 
-export function story({ job, story: events, storyDropped, whole }, put) {
+export function history({ job, history: events, historyDropped, whole }, put) {
   if (!events?.length) return nothing;
   const special = events.filter((event) => !ROUTINE.has(event.what) || !event.task);
-  const shown = whole ? events : special.length > STORY_MAX ? grouped(special).slice(-STORY_MAX) : special;
-  return section("Story", html`
+  const shown = whole ? events : special.length > HISTORY_MAX ? grouped(special).slice(-HISTORY_MAX) : special;
+  return section("History", html`
     ${rest(events, shown, "event", () => put({ whole: true }))}
-    <ol class="story">${shown.map((event) => html`
+    <ol class="history">${shown.map((event) => html`
       <li><span class="number">${duration(seconds(job.submitted_at, event.at))}</span>
         <span>${event.task ? html`<a href=${href({ job: job.id, attempt: named(event) })}>${named(event)}</a> ${event.others ? `and ${many(event.others, "other")} ` : nothing}` : nothing}
-          <strong>${cause(event.what)}</strong> ${event.worker ? `at ${event.worker}` : ""}${event.cause ? html`<small>${event.cause}</small>` : nothing}</span></li>`)}</ol>`,
-    storyDropped ? `${count(storyDropped)} events in between are no longer kept` : nothing);
+          <strong>${cause(event.what)}</strong> ${event.worker ? `on ${event.worker}` : ""}${event.cause ? html`<small>${event.cause}</small>` : nothing}</span></li>`)}</ol>`,
+    historyDropped ? `${count(historyDropped)} intermediate events were dropped` : nothing);
 }
 
 

@@ -1,7 +1,7 @@
 // Explains why a job is slow. Each rule is a pure function that returns a finding or null. Its argument has:
 //
 //   job       the REST job view                    tasks   the result of collect() in tasks.js
-//   cluster   the REST cluster view, or null       story   the job's events from REST
+//   cluster   the REST cluster view, or null       history   the job's events from REST
 //
 // A finding has `text`, `advice`, optionally a `command` and a `worker` to highlight in charts, and `weight`: the
 // estimated share of the job's time that the problem costs, from 0 to 1.
@@ -20,7 +20,7 @@ export function findings(known) {
   return found.filter((one) => one?.weight >= WEIGHT_MIN).sort((one, other) => other.weight - one.weight).slice(0, SHOWN_MAX);
 }
 
-function places(tasks, wanted) {
+function indexes(tasks, wanted) {
   const found = [];
   for (let at = 0; at < tasks.count; at += 1) if (wanted(at)) found.push(at);
   return found;
@@ -35,7 +35,7 @@ const combines = (job) => Boolean(job.phases.map?.combine);
 export function skewedPartition({ job, tasks }) {
   const largest = job.skew?.partitions[0];
   if (!largest || largest.bytes < 3 * Math.max(1, job.skew.median_bytes)) return null;
-  const done = places(tasks, (at) => tasks.fate[at] === DONE);
+  const done = indexes(tasks, (at) => tasks.fate[at] === DONE);
   const all = sum(done.map((at) => took(tasks, at)));
   const reduces = done.filter((at) => job.stages[tasks.stage[at]].kind === "reduce");
   const seconds = sum(reduces.map((at) => took(tasks, at)));
@@ -54,8 +54,8 @@ export function skewedPartition({ job, tasks }) {
 export function slowWorker({ job, tasks }) {
   let best = null;
   for (const number of job.stages.keys()) {
-    const paces = new Map(); // Worker -> seconds for each MiB that its tasks read.
-    for (const at of places(tasks, (at) => tasks.fate[at] === DONE && tasks.stage[at] === number)) {
+    const paces = new Map(); // Worker -> seconds per MiB read, for each task.
+    for (const at of indexes(tasks, (at) => tasks.fate[at] === DONE && tasks.stage[at] === number)) {
       if (!paces.has(tasks.worker[at])) paces.set(tasks.worker[at], []);
       paces.get(tasks.worker[at]).push(took(tasks, at) / Math.max(tasks.read[at] / MIB, 0.001));
     }
@@ -68,8 +68,8 @@ export function slowWorker({ job, tasks }) {
     }
   }
   return best && {
-    text: `Worker ${best.worker} needs ${best.factor.toFixed(1)} × as long for each MB as the others.`,
-    advice: "Look at its host. To give it no new work:",
+    text: `Worker ${best.worker} takes ${best.factor.toFixed(1)} × as long per MB as the others.`,
+    advice: "Check its host. To drain it:",
     command: `jobrunner workers drain ${best.worker}`,
     weight: best.part * (1 - 1 / best.factor),
     worker: best.worker,
@@ -80,10 +80,10 @@ export function idleSlots({ job, cluster, tasks }) {
   const slots = sum((cluster?.workers ?? []).filter((worker) => worker.state === "live").map((worker) => worker.slots));
   const maps = job.stages.find((stage) => stage.kind === "map");
   if (!maps || maps.tasks >= slots) return null;
-  const times = places(tasks, (at) => tasks.fate[at] === DONE && job.stages[tasks.stage[at]] === maps).map((at) => took(tasks, at));
-  if (quantile(times, 0.5) < 5) return null; // Parts of a short task would take as long to start.
+  const times = indexes(tasks, (at) => tasks.fate[at] === DONE && job.stages[tasks.stage[at]] === maps).map((at) => took(tasks, at));
+  if (quantile(times, 0.5) < 5) return null; // Splitting short tasks would only add startup overhead.
   return {
-    text: `${slots - maps.tasks} of ${slots} slots had nothing to do: the input makes only ${many(maps.tasks, "map task")}.`,
+    text: `${slots - maps.tasks} of ${slots} slots were idle: the input yields only ${many(maps.tasks, "map task")}.`,
     advice: "For more tasks, lower the setting input.split_bytes.",
     weight: 0.5 * (1 - maps.tasks / slots),
   };
@@ -91,43 +91,43 @@ export function idleSlots({ job, cluster, tasks }) {
 
 export function tinyTasks({ tasks }) {
   if (tasks.count <= 1000) return null;
-  const times = places(tasks, (at) => tasks.fate[at] === DONE).map((at) => took(tasks, at));
+  const times = indexes(tasks, (at) => tasks.fate[at] === DONE).map((at) => took(tasks, at));
   const median = quantile(times, 0.5);
   return median >= 0.1 ? null : {
-    text: `Half of all tasks take under ${duration(Math.max(median, 0.001))}. Starting them takes longer.`,
+    text: `Half of all tasks take under ${duration(Math.max(median, 0.001))}. Scheduling overhead dominates.`,
     advice: "For fewer and larger tasks, raise the setting input.split_bytes.",
     weight: 0.4,
   };
 }
 
-export function repeated({ job, story, attempts = [] }) {
+export function repeated({ job, history, attempts = [] }) {
   const ends = (name) => sum(job.stages.map((stage) => stage.attempts[name] ?? 0));
   const again = sum(job.stages.map((stage) => Math.max(0, stage.attempts.started - stage.running - stage.done)))
     - ends("failed") - ends("superseded") - ends("no_access") - attempts.filter((one) => one.state === "preempted").length;
   const part = again / Math.max(1, ends("started"));
   if (again < 1 || part <= 0.05) return null;
-  const loss = story.find((event) => event.what === "worker lost");
+  const loss = history.find((event) => event.what === "worker lost");
   const why = loss ? `: ${loss.worker} was lost${loss.cause ? ` (${loss.cause})` : ""}` : "";
   return {
-    text: `${many(again, "attempt")} of ${count(ends("started"))} ran again${why}.`,
-    advice: "The cluster page says what happened to workers.",
+    text: `${count(again)} of ${many(ends("started"), "attempt")} had to be rerun${why}.`,
+    advice: "See the event log on the cluster page.",
     weight: part,
   };
 }
 
 const GAP_MS = 5000;
 
-export function nothingRan({ tasks, story }) {
+export function nothingRan({ tasks, history }) {
   const [began, ended] = [tasks.began, tasks.ended].map((times) => new Float64Array(times).subarray(0, tasks.count).sort());
   let [longest, from] = [0, 0];
-  for (let at = 0; at + 1 < tasks.count; at += 1) { // If the next one began after so many had ended, none ran between.
+  for (let at = 0; at + 1 < tasks.count; at += 1) { // A gap: the next attempt started after all earlier ones ended.
     if (began[at + 1] - ended[at] > longest) [longest, from] = [began[at + 1] - ended[at], ended[at]];
   }
   if (longest <= GAP_MS) return null;
-  const cause = story.find((event) => event.since >= from - 1000 && event.since <= from + longest && event.what === "worker lost");
+  const cause = history.find((event) => event.since >= from - 1000 && event.since <= from + longest && event.what === "worker lost");
   return {
     text: `Nothing ran for ${duration(longest / 1000)}${cause ? `: ${cause.worker} was lost` : ""}.`,
-    advice: "The story below says what the job waited for.",
+    advice: "The history below shows what the job waited for.",
     weight: longest / Math.max(1, ended.at(-1)),
     from: from / 1000,
     to: (from + longest) / 1000,

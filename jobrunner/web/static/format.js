@@ -1,11 +1,11 @@
-// Turns numbers and times into text for people.
+// Formatting of numbers and times.
 
 let utc = false;
 
 export const setUtc = (on) => { utc = on; };
-export const zone = () => (utc ? "UTC" : undefined); // undefined: the browser's own.
+export const zone = () => (utc ? "UTC" : undefined); // undefined: the browser's time zone.
 
-// Intl would do the same, but takes far longer, and longest when it is used first.
+// Intl is much slower, especially on first use.
 export const count = (number) => String(Math.round(number)).replace(/\B(?=(\d{3})+$)/g, ",");
 
 export const many = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -17,7 +17,7 @@ export function bytes(number) {
   return unit ? `${digits(number)} ${units[unit]}` : many(number, "byte");
 }
 
-// Three digits at most: 1.25, 12.5, 125.
+// At most three significant digits: 1.25, 12.5, 125.
 export function digits(number) {
   if (number === 0) return "0";
   const places = Math.max(0, 2 - Math.max(0, Math.floor(Math.log10(Math.abs(number)))));
@@ -45,7 +45,7 @@ export function range([low, high]) {
 
 export const percent = (part) => `${Math.round(part * 100)} %`;
 
-const formats = new Map(); // Making one takes longer than using it.
+const formats = new Map(); // Cached, because formatters are slow to construct.
 
 function format(time, options) {
   const key = JSON.stringify([options, utc]);

@@ -1,15 +1,15 @@
-// The head of every view: where one is, who leads, how busy the cluster is, and two switches.
+// The page header: navigation, the leader, cluster utilization, and the time zone and theme toggles.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { go, href, recorded } from "./address.js";
 import { count, fully, many } from "./format.js";
 import { help } from "./keys.js";
 
-const BEHIND_MAX = 1000; // A master that is further behind shows old data. Fewer entries are a moment.
+const BEHIND_MAX = 1000; // Warn about stale data if a master lags by more entries than this.
 const VIEWS = [[undefined, "Jobs"], ["cluster", "Cluster"], ["locks", "Locks"]];
 
-// The theme is the system's, unless somebody has chosen the other one here.
-const choice = () => { try { return localStorage.getItem("theme"); } catch { return null; } }; // A file may have no storage.
+// The theme follows the system unless the user has overridden it.
+const choice = () => { try { return localStorage.getItem("theme"); } catch { return null; } }; // file: URLs may have no storage.
 
 function paint(theme) {
   if (theme) document.documentElement.dataset.theme = theme;
@@ -32,17 +32,17 @@ export const switchZone = (at) => go(href({ ...at, tz: at.tz === "utc" ? "" : "u
 
 export function head(at, { cluster }, now) {
   return html`
-    <a class="skip" href="#main">Skip to the content</a>
+    <a class="skip" href="#main">Skip to content</a>
     <header class="head">
       <a class="brand" href=${href({})}>jobrunner</a>
-      ${recorded ? html`<span class="health">report of ${fully(now)}</span>` : html`
+      ${recorded ? html`<span class="health">report from ${fully(now)}</span>` : html`
         <nav aria-label="Views">${VIEWS.map(([view, name]) => html`
           <a href=${href({ view })} aria-current=${!at.job && at.view === view ? "page" : nothing}>${name}</a>`)}</nav>
         <span class="health">${cluster ? health(cluster) : nothing}</span>`}
       <span class="switches">
-        <button type="button" class="quiet" title="Times of this machine, or UTC (t)" @click=${() => switchZone(at)}>${at.tz === "utc" ? "UTC" : "Local time"}</button>
+        <button type="button" class="quiet" title="Local time or UTC (t)" @click=${() => switchZone(at)}>${at.tz === "utc" ? "UTC" : "Local time"}</button>
         <button type="button" class="quiet" @click=${switchTheme}>${isDark() ? "Light" : "Dark"}</button>
-        <button type="button" class="quiet" aria-label="Keys" title="Keys (?)" @click=${help}>?</button>
+        <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" @click=${help}>?</button>
       </span>
     </header>`;
 }
@@ -51,10 +51,10 @@ function health(cluster) {
   const live = cluster.workers.filter((worker) => worker.state !== "lost");
   const slots = live.reduce((sum, worker) => sum + worker.slots, 0);
   const busy = live.reduce((sum, worker) => sum + worker.running.length, 0);
-  const leader = cluster.leader === null ? html`<strong class="bad">no master leads</strong>` : `master ${cluster.leader} leads`;
+  const leader = cluster.leader === null ? html`<strong class="bad">no leader</strong>` : `leader: master ${cluster.leader}`;
   const own = cluster.masters.find((master) => master.address === location.host);
   const behind = own ? Math.max(...cluster.masters.map((master) => master.commit_index)) - own.applied_index : 0;
   const seen = own && own.id !== cluster.leader
-    ? ` (you see master ${own.id}${behind > BEHIND_MAX ? `, ${count(behind)} entries behind` : ""})` : "";
+    ? ` (served by master ${own.id}${behind > BEHIND_MAX ? `, ${count(behind)} entries behind` : ""})` : "";
   return html`${leader}${seen}, ${many(live.length, "worker")}, ${busy} of ${many(slots, "slot")} busy`;
 }

@@ -1,22 +1,22 @@
-// A job on one page. What comes first: why it failed, which record did it, and how to run it again.
+// The job view. A failure comes first: its cause, the offending record, and how to rerun the job.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { get, post, Problem } from "./api.js";
 import { href, recorded } from "./address.js";
 import { bytes, count, duration, many, range } from "./format.js";
-import { counters, earlier, findingsOf, output, partitions, phases, sizes, story, timeline, wrong } from "./details.js";
+import { counters, earlier, findingsOf, output, partitions, phases, sizes, history, timeline, unsuccessful } from "./details.js";
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
-import { alike, attemptsOn, excluded, fileName, LIVE, origin, recordPlace, task, waiting, written } from "./words.js";
+import { attemptsOn, byOutcome, excluded, fileName, LIVE, origin, recordPlace, task, waiting, written } from "./words.js";
 
-const TASKS_MAX = 65536; // Of a larger job, the timeline is loaded only when somebody wants it.
-const TASK_BYTES = 25; // In an answer.
-const GROWS = new Set([1, 8]); // After so many answers, the tasks of a large job are drawn before all are there.
-const WHOLE_MS = 2000; // All but the progress of a running job is not loaded more often,
-const PAUSE = 20; // and the pause between two times is so many times as long as loading it takes.
+const TASKS_MAX = 65536; // The timeline of a larger job is loaded on demand.
+const TASK_BYTES = 25; // Response size per task.
+const GROWS = new Set([1, 8]); // Draw a large job's partial timeline after this many pages.
+const DETAILS_MS = 2000; // Minimum interval between reloads of a running job's details.
+const BACKOFF = 20; // The interval as a multiple of the last load time.
 
-export const events = new Set(["job", "jobs", "story"]);
+export const events = new Set(["job", "jobs", "history"]);
 
 export const title = (data) => data.job?.name ?? "job";
 
@@ -28,29 +28,29 @@ export async function load(at, put, data) {
   if (data.loaded === job.version) return isLive ? data.show?.() : undefined; // Bars of running attempts grow.
   if (isLive && Date.now() < data.loadAt) return;
   const began = Date.now();
-  const ask = (path, change) => get(path).then((found) => put(change(found)), ignoreMissing);
+  const fetchInto = (path, change) => get(path).then((found) => put(change(found)), ignoreMissing);
   const tasks = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
-  const failed = ask(`${path}/attempts?failed=true`, (found) => ({ attempts: found.attempts, dropped: found.dropped }));
+  const failed = fetchInto(`${path}/attempts?failed=true`, (found) => ({ attempts: found.attempts, dropped: found.dropped }));
   const wanted = tasks <= TASKS_MAX || data.wanted;
-  const drawn = wanted ? loadTasks(at, put, data, job, failed) : null; // People look at them first.
-  whenReady(() => {}); // This takes a while, in which the masters answer.
+  const drawn = wanted ? loadTasks(at, put, data, job, failed) : null; // Users look at the timeline first.
+  whenReady(() => {}); // Load uPlot while the requests are in flight.
   await Promise.all([failed, drawn]);
   await Promise.all([
-    ask(`${path}/story`, (found) => ({ story: found.events, storyDropped: found.dropped })),
-    data.runs || ask(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (found) => ({ runs: found.jobs })),
-    job.state !== "committed" || data.parts || ask(`${path}/parts`, (found) => ({ parts: found.parts })),
+    fetchInto(`${path}/history`, (found) => ({ history: found.events, historyDropped: found.dropped })),
+    data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (found) => ({ runs: found.jobs })),
+    job.state !== "committed" || data.parts || fetchInto(`${path}/parts`, (found) => ({ parts: found.parts })),
   ]);
-  if (data.wanted && !wanted) return; // Somebody has asked for the tasks meanwhile: the next time loads them.
-  put({ loaded: job.version, loadAt: Date.now() + Math.max(WHOLE_MS, PAUSE * (Date.now() - began)) });
+  if (data.wanted && !wanted) return; // The timeline was requested in the meantime; the next refresh loads it.
+  put({ loaded: job.version, loadAt: Date.now() + Math.max(DETAILS_MS, BACKOFF * (Date.now() - began)) });
 }
 
-export const every = ({ job, loadAt = 0 }) => (LIVE.has(job?.state) ? Math.max(WHOLE_MS, loadAt - Date.now()) : null);
+export const every = ({ job, loadAt = 0 }) => (LIVE.has(job?.state) ? Math.max(DETAILS_MS, loadAt - Date.now()) : null);
 
 function ignoreMissing(problem) {
   if (!(problem instanceof Problem) || problem.status !== 404) throw problem;
 }
 
-// `data.show` shows the tasks again, with the attempts that are known by then.
+// `data.show` redraws the tasks with the attempts known at that time.
 async function loadTasks(at, put, data, job, failed) {
   const submitted = Date.parse(job.submitted_at);
   const pages = [];
@@ -64,7 +64,7 @@ async function loadTasks(at, put, data, job, failed) {
       pages.push(page);
       tasks = page.state.length ? page.tasks : 0;
       from += page.state.length;
-      if (data.wanted && GROWS.has(pages.length)) show(); // The picture grows while a large job is loaded.
+      if (data.wanted && GROWS.has(pages.length)) show(); // Draw progressively.
     }
   }));
   await failed;
@@ -87,14 +87,14 @@ export function view(known, at, { now, put, reload, role, user, cluster }) {
     ${total > TASKS_MAX && !data.wanted ? html`<p><button type="button" @click=${load}>
       Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, at, put)}
     <div class="columns">${sizes(data, at, put)}${partitions(data)}${phases(data)}${earlier(data)}${counters(data)}</div>
-    ${wrong(data)}${output(data, put)}${story(data, put)}`;
+    ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 
 function heading(job, now, mayKill) {
   const took = (job.finished_at ? Date.parse(job.finished_at) : now) - Date.parse(job.submitted_at);
   const running = job.stages.reduce((sum, stage) => sum + stage.running, 0);
   const kill = async () => {
-    const reason = await confirm(`Kill ${job.name}? This stops ${many(running, "attempt")}, and the job writes nothing.`, "Kill the job");
+    const reason = await confirm(`Kill ${job.name}? This stops ${many(running, "attempt")} and discards the job's output.`, "Kill the job");
     if (reason !== null) await post(`jobs/${job.id}/kill`, { reason });
   };
   return html`
@@ -113,7 +113,7 @@ function heading(job, now, mayKill) {
 function failure(job, { attempts = [] }) {
   const { error } = job;
   const own = attempts.find((one) => one.attempt === error.attempt);
-  const group = own && alike(attempts).find((group) => group.attempts.includes(own));
+  const group = own && byOutcome(attempts).find((group) => group.attempts.includes(own));
   const code = origin(error.traceback);
   return html`
     <section class="failure" aria-labelledby="cause">
@@ -123,11 +123,11 @@ function failure(job, { attempts = [] }) {
           <span>${recordPlace(error.input)}</span>`],
         ["Code", code && html`${code.code ? html`<code>${code.code}</code>` : nothing}
           <span>${fileName(code.file)} line ${code.line}${code.name ? `, in ${code.name}` : ""}</span>`],
-        ["Debug it", error.attempt && html`${command(`jobrunner replay ${error.attempt} --pdb`)}
-          <span>runs this attempt on your machine, with the code as it was submitted, and stops where it fails</span>`],
+        ["Debug", error.attempt && html`${command(`jobrunner replay ${error.attempt} --pdb`)}
+          <span>replays this attempt locally with the submitted code, and stops in the debugger at the failure</span>`],
         ["Run again", job.command && html`${command(job.command)}
-          <span>when code or data are mended. Type both commands where the job was submitted</span>`],
-        ["Seen", group && html`<span>${attemptsOn(group.attempts)} ended in this way</span>`],
+          <span>after fixing the code or data. Run both commands in the directory that the job was submitted from</span>`],
+        ["Occurrences", group && html`<span>${attemptsOn(group.attempts)} failed with this error</span>`],
       ])}
       ${error.traceback ? html`<details><summary>Traceback</summary><pre>${error.traceback}</pre></details>` : nothing}
       ${error.attempt ? html`<p><a data-failure href=${href({ job: job.id, attempt: task(error.attempt) })}>Log of ${task(error.attempt)}</a></p>` : nothing}
@@ -135,11 +135,11 @@ function failure(job, { attempts = [] }) {
 }
 
 const flow = (job, now) => facts([
-  ["Waits", waiting(job, now).replace(/^waits /, "")],
-  ["Reads", job.sources?.join(", ")],
-  ["Writes", html`${job.output} <small>${written(job) || (job.error ? "nothing was written" : "")}</small>`],
+  ["Waiting", waiting(job, now).replace(/^waiting /, "")],
+  ["Input", job.sources?.join(", ")],
+  ["Output", html`${job.output} <small>${written(job) || (job.error ? "nothing was written" : "")}</small>`],
   ["Excluded", (job.excluded ?? []).map(excluded).join("; ")],
-  ["But", job.not_promised.join("; ")],
+  ["Warnings", job.warnings.join("; ")],
 ]);
 
 // A stage's edges and output. Linear jobs have neither, because the order of the rows shows them.

@@ -1,4 +1,4 @@
-// The start page: all jobs, those that run first. Why one failed, or what it waits for, is readable without a click.
+// The job list, with unfinished jobs first. Each row shows the job's error or wait reason.
 
 import { html, nothing, svg } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
@@ -9,7 +9,7 @@ import { bar, stateMark, time } from "./parts.js";
 import { LIVE, progress, seconds, summary } from "./words.js";
 
 const PAGE = 200;
-const RUNS_MAX = 8; // Of the same name, beside each other.
+const RUNS_MAX = 8; // Runs per sparkline.
 const STATES = ["queued", "running", "failed", "committed", "killed"];
 
 export const events = new Set(["jobs", "cluster"]);
@@ -47,14 +47,14 @@ export function view(data, at, { now, put }) {
         ${[undefined, ...STATES].map((state) => html`
           <a href=${href({ ...at, state })} aria-current=${at.state === state ? "true" : nothing}>${state ?? "all"}</a>`)}
       </nav>
-      <input type="search" id="find" placeholder="Find a name, or user:etl" aria-label="Find jobs by name or user" .value=${at.find ?? ""}
+      <input type="search" id="find" placeholder="Search by name, or user:etl" aria-label="Find jobs by name or user" .value=${at.find ?? ""}
         @change=${(event) => go(href({ ...at, find: event.target.value }), { replace: true })}>
     </div>
     ${data.jobs && !jobs.length ? empty(at) : nothing}
     ${jobs.length ? html`
       <table class="jobs rows">
         <thead><tr>
-          <th>State</th><th>Job</th><th>What happened, or what it waits for</th><th>Tasks</th><th class="number">Time</th><th>Last runs</th>
+          <th>State</th><th>Job</th><th>Status</th><th>Tasks</th><th class="number">Time</th><th>Last runs</th>
           <th class="number">Submitted</th>
         </tr></thead>
         <tbody>${repeat([...live, ...ended], (job) => job.id, (job) => row(job, jobs, now))}</tbody>
@@ -63,8 +63,8 @@ export function view(data, at, { now, put }) {
 }
 
 const empty = (at) => at.find || at.state
-  ? html`<p class="empty">No job is like this. <a href=${href({})}>Show all jobs</a></p>`
-  : html`<p class="empty">No job yet. This starts one: <code>jobrunner submit wordcount.py books/ --output counts</code></p>`;
+  ? html`<p class="empty">No matching jobs. <a href=${href({})}>Show all jobs</a></p>`
+  : html`<p class="empty">No jobs yet. To submit one: <code>jobrunner submit wordcount.py books/ --output counts</code></p>`;
 
 function row(job, jobs, now) {
   const { done, tasks, running } = progress(job);
@@ -89,7 +89,7 @@ function took(job, now) {
   return duration((now - Date.parse(job.submitted_at)) / 1000);
 }
 
-// The last committed runs of the same name up to this one: [job, seconds], the oldest first.
+// The latest committed jobs with the same name, up to this one: [job, seconds], oldest first.
 export function lastRuns(job, jobs) {
   return jobs.filter((one) => one.name === job.name && one.state === "committed" && one.submitted_at <= job.submitted_at)
     .slice(0, RUNS_MAX).reverse().map((one) => [one, seconds(one.submitted_at, one.finished_at)]);

@@ -1,9 +1,9 @@
-// Everything works without a mouse.
+// Keyboard shortcuts.
 
 import { html, render } from "./lit-html/lit-html.js";
 
 const KEYS = [
-  ["/", "find"], ["j  k", "next, previous row"], ["Enter", "open the row"], ["f", "first failure"], ["u", "up: from an attempt to its job, to all jobs"],
+  ["/", "search"], ["j  k", "next, previous row"], ["Enter", "open the row"], ["f", "first failure"], ["u", "up: from an attempt to its job, to all jobs"],
   ["t", "local time or UTC"], ["?", "this help"],
 ];
 
@@ -37,7 +37,7 @@ function move(by) {
 
 export function help() {
   const dialog = document.createElement("dialog");
-  render(html`<h2>Keys</h2>
+  render(html`<h2>Keyboard shortcuts</h2>
     <dl class="keys">${KEYS.map(([key, what]) => html`<div><dt><kbd>${key}</kbd></dt><dd>${what}</dd></div>`)}</dl>
     <form method="dialog" class="buttons"><button autofocus>Close</button></form>`, dialog);
   dialog.onclose = () => dialog.remove();

@@ -1,4 +1,4 @@
-// Locks of users and of jobs: who holds them, who waits, and which ones operators took away.
+// The locks view: holders, waiters and forced releases.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
@@ -23,17 +23,17 @@ export async function load(at, put) {
 export function view({ locks, forced, next }, at, { role, reload }) {
   if (!locks) return nothing;
   const release = (lock, holder) => async () => {
-    const reason = await confirm(`Take ${lock.name} from ${holder.owner}? Its fencing token will be refused from now on.`, "Take it");
+    const reason = await confirm(`Force ${holder.owner} to release ${lock.name}? Its fencing token will become invalid.`, "Release");
     if (reason === null) return;
     await post("locks/release", { name: lock.name, token: holder.token, reason });
     reload();
   };
-  const owners = (lock) => lock.holders.length ? lock.holders : lock.closed_after;
+  const owners = (lock) => lock.holders.length ? lock.holders : lock.delayed_by;
   return html`
     <h1>Locks</h1>
     ${locks.length ? html`
       <div class="scroll"><table class="rows">
-        <thead><tr><th>Lock</th><th>Mode</th><th>Held by</th><th class="number">For</th><th class="number">Token</th><th class="number">Waiting</th>
+        <thead><tr><th>Lock</th><th>Mode</th><th>Held by</th><th class="number">Age</th><th class="number">Token</th><th class="number">Waiting</th>
           ${role === "operate" ? html`<th><span class="hidden">Actions</span></th>` : nothing}</tr></thead>
         <tbody>${repeat(locks, (lock) => lock.name, (lock) => html`
           <tr><th scope="row" class="wide"><code>${lock.name}</code></th><td>${lock.mode}</td>
@@ -42,9 +42,9 @@ export function view({ locks, forced, next }, at, { role, reload }) {
             <td class="number">${owners(lock).map((one) => html`<div>${duration(one.age_s)}</div>`)}</td>
             <td class="number">${owners(lock).map((one) => html`<div>${one.token}</div>`)}</td>
             <td class="number">${count(lock.waiting)}</td>
-            ${role === "operate" ? html`<td>${lock.holders.map((one) => html`<button type="button" class="quiet" @click=${release(lock, one)}>Take away…</button>`)}</td>` : nothing}</tr>`)}
-        </tbody></table></div>` : html`<p class="empty">Nobody holds a lock. <code>jobrunner lock NAME -- COMMAND</code> runs a command with one.</p>`}
-    ${next ? html`<p class="empty">There are more. <code>jobrunner locks PREFIX</code> lists them.</p>` : nothing}
-    ${forced.length ? section("Taken away by operators", html`<ol class="story">${[...forced].reverse().map((one) => html`
+            ${role === "operate" ? html`<td>${lock.holders.map((one) => html`<button type="button" class="quiet" @click=${release(lock, one)}>Force release…</button>`)}</td>` : nothing}</tr>`)}
+        </tbody></table></div>` : html`<p class="empty">No locks are held. <code>jobrunner lock NAME -- COMMAND</code> runs a command under a lock.</p>`}
+    ${next ? html`<p class="empty">The list is truncated. <code>jobrunner locks</code> shows all locks.</p>` : nothing}
+    ${forced.length ? section("Forced releases", html`<ol class="history">${[...forced].reverse().map((one) => html`
       <li><span class="number">${time(one.at)}</span><span><strong>${one.name}</strong> from ${one.owner}<small>${one.reason}</small></span></li>`)}</ol>`) : nothing}`;
 }

@@ -1,4 +1,4 @@
-// <log-text>: a long text with search. It stays at its end while that grows, unless somebody has scrolled up.
+// <log-text>: a searchable log viewer. It follows the end of the log unless the user has scrolled up.
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
 
@@ -6,7 +6,7 @@ const ERROR = /error|exception|traceback|fatal|critical|panic|killed/i;
 
 class LogText extends HTMLElement {
   #text = "";
-  #at = -1; // Where the last match begins.
+  #at = -1; // Offset of the last match.
   #note = "";
 
   set text(text) {

@@ -1,4 +1,4 @@
-// Pieces of the page that several views share.
+// Components shared by several views.
 
 import { html, nothing, render, svg } from "./lit-html/lit-html.js";
 import { clock, fully, when } from "./format.js";
@@ -16,7 +16,7 @@ SIGNS.done = SIGNS.committed;
 export const sign = (state) =>
   html`<svg class="sign" viewBox="0 0 12 12" aria-hidden="true">${SIGNS[state] ?? SIGNS.killed}</svg>`;
 
-// A state is a sign, a word and a colour.
+// A state badge: icon, label and colour.
 export const stateMark = (state) => html`<span class="state ${state}">${sign(state)}${state}</span>`;
 
 export const time = (text, format = when) =>
@@ -32,7 +32,7 @@ export const bar = (done, tasks, running = 0) => html`
 export const section = (title, body, note = nothing) => html`
   <section><h2>${title}${note === nothing ? nothing : html` <small>${note}</small>`}</h2>${body}</section>`;
 
-// Rows of a definition list. Those without a value are left out.
+// A definition list. Rows without a value are omitted.
 export const facts = (rows) => html`<dl class="facts">${rows.filter(([, value]) => value).map(
   ([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
 
@@ -45,7 +45,7 @@ export const command = (text) => html`
 async function copy(text, button) {
   try {
     await navigator.clipboard.writeText(text);
-  } catch { // Without TLS, only pages of this machine may use the clipboard.
+  } catch { // The Clipboard API requires TLS or localhost.
     const field = document.createElement("textarea");
     field.value = text;
     document.body.append(field);
@@ -57,12 +57,12 @@ async function copy(text, button) {
   setTimeout(() => delete button.dataset.done, 1500);
 }
 
-// Ask once, and name what it stops. Returns the reason that was given, or null.
+// Show a confirmation dialog. Returns the entered reason, or null if cancelled.
 export function confirm(question, button) {
   const dialog = document.createElement("dialog");
   render(html`<form method="dialog">
     <h2>${question}</h2>
-    <label>Reason, for the story <input name="reason" maxlength="200" autocomplete="off" autofocus></label>
+    <label>Reason (recorded in the history) <input name="reason" maxlength="200" autocomplete="off" autofocus></label>
     <p class="buttons">
       <button type="button" @click=${() => dialog.close("")}>Cancel</button>
       <button class="danger" value="yes">${button}</button>

@@ -1,12 +1,12 @@
-// <time-size>: a dot a task, by the bytes that it read and the time that it took. A dot far right is a large task. One
-// far above the others is a slow machine, or a record that takes long.
+// <time-size>: a scatter plot of task duration by bytes read. A point on the far right is a large task. One
+// far above the others indicates a slow machine or an expensive record.
 
 import { bytes, duration } from "./format.js";
 import { axisFont, colours, describe, whenReady } from "./timeline.js";
 import { DONE } from "./tasks.js";
 
 const HEIGHT_PX = 240;
-const DOTS_MAX = 5000; // More of them are drawn as cells, the darker the more tasks they have.
+const DOTS_MAX = 5000; // More points are drawn as a heat map.
 const CELL_PX = 4;
 const NEAR_PX = 8;
 
@@ -69,7 +69,7 @@ class TimeSize extends HTMLElement {
     this.append(this.#tip);
   }
 
-  // Return a function that returns where the dot of a task lies, in pixels.
+  // Return a function that maps a task to its position in pixels.
   #places(plot, canvas) {
     const { all } = this.given;
     const [left, top] = ["x", "y"].map((axis) => plot.valToPos(0, axis, canvas));

@@ -1,10 +1,10 @@
-// All attempts of a job as columns of numbers, one place for each attempt. Pure functions.
+// All attempts of a job as numeric columns, one row per attempt. Pure functions.
 
 export const FATES = ["done", "running", "failed", "lost"];
 const [DONE, RUNNING, FAILED, LOST] = FATES.keys();
 const KIB = 1024;
 
-// "Lost" here is every end that was not the attempt's own fault.
+// "Lost" covers every end cause that is not the attempt's own failure.
 const LOST_ENDS = new Set(["lost_worker", "lost_input", "no_access", "preempted", "superseded", "operator"]);
 
 const TYPES = {
@@ -13,18 +13,18 @@ const TYPES = {
 };
 
 const fromBase64 = (text) =>
-  Uint8Array.fromBase64?.(text) ?? Uint8Array.from(atob(text), (letter) => letter.charCodeAt()); // For browsers of before 2026.
+  Uint8Array.fromBase64?.(text) ?? Uint8Array.from(atob(text), (letter) => letter.charCodeAt()); // Fallback for browsers before 2026.
 
-// Turn an answer of `.../columns` into typed arrays. Their bytes are little-endian, as on every machine with a browser.
-export function decode(answer) {
+// Decode a `.../columns` response into typed arrays. Assumes a little-endian machine.
+export function decode(response) {
   const columns = Object.entries(TYPES).map(([name, type]) => {
-    return [name, new type(fromBase64(answer.columns[name]).buffer)];
+    return [name, new type(fromBase64(response.columns[name]).buffer)];
   });
-  return { stage: answer.stage, from: answer.from, tasks: answer.tasks, ...Object.fromEntries(columns) };
+  return { stage: response.stage, from: response.from, tasks: response.tasks, ...Object.fromEntries(columns) };
 }
 
-// Collect attempts: of `pages` (decoded columns) those that count, of `others` (as REST has them) those that went wrong.
-// Times are milliseconds since the job was submitted. `now` is the end of those that run.
+// Merge the winning and running attempts in `pages` (decoded columns) with the unsuccessful ones in `others` (REST views).
+// Times are milliseconds since the job was submitted. Running attempts end at `now`.
 export function collect(stages, pages, others, { submitted, now }) {
   const size = pages.reduce((sum, page) => sum + page.state.length, 0) + others.length;
   const found = {
@@ -35,7 +35,7 @@ export function collect(stages, pages, others, { submitted, now }) {
   const numbers = new Map(stages.map((stage, number) => [stage.name, number]));
   for (const page of pages) addPage(found, page, numbers.get(page.stage), now - submitted);
   for (const one of others) {
-    if (!one.began_at || one.state === "preempted") continue; // Most of these only waited at a worker, and never ran.
+    if (!one.began_at || one.state === "preempted") continue; // Most were only prefetched and never ran.
     const [stage, task, attempt] = one.attempt.split("/").slice(-3);
     const at = found.count++;
     found.stage[at] = numbers.get(stage) ?? 0;
@@ -62,14 +62,14 @@ function addPage(found, page, stage, now) {
   }
 }
 
-// The places of the attempts that run between two times, in the order of their beginnings.
+// The indexes of the attempts that overlap a time range, sorted by start time.
 export function between(all, from, to) {
   const places = [];
   for (let at = 0; at < all.count; at += 1) if (all.began[at] <= to && all.ended[at] >= from) places.push(at);
   return places;
 }
 
-// Lay attempts side by side: each gets the first lane of its worker that is free. Return rows, one a worker, and lanes.
+// Assign each attempt to its worker's first free lane. Return one row per worker, and the lanes.
 export function lanes(all, places) {
   const free = new Map(); // Worker -> the end of the last attempt in each of its lanes.
   const lane = new Map();
@@ -86,7 +86,7 @@ export function lanes(all, places) {
 
 export const workers = (all) => [...new Set(all.worker.subarray(0, all.count))].sort((one, other) => one - other);
 
-// The share of each bin of time in which an attempt runs, added to `sums`. `weight` is per millisecond.
+// Add an attempt's overlap with each time bin to `sums`. `weight` is per millisecond.
 function spread(sums, from, width, began, ended, weight) {
   const first = Math.max(0, Math.floor((began - from) / width));
   const last = Math.min(sums.length - 1, Math.floor((ended - from) / width));
@@ -96,7 +96,7 @@ function spread(sums, from, width, began, ended, weight) {
   }
 }
 
-// Curves over time in `bins` equal steps: attempts that run, tasks done a second, bytes read a second.
+// Time series in `bins` equal bins: running attempts, tasks finished per second, bytes read per second.
 export function rates(all, from, to, bins) {
   const width = (to - from) / bins;
   const [running, done, read] = [0, 1, 2].map(() => new Float64Array(bins));
@@ -113,7 +113,7 @@ export function rates(all, from, to, bins) {
   return { at: Float64Array.from(running, (_, bin) => from + (bin + 0.5) * width), running, done, read };
 }
 
-// For each worker and bin, the number of attempts that run on average. One array of bins a worker.
+// The mean number of running attempts per bin, as one array per worker.
 export function density(all, rows, from, to, bins) {
   const width = (to - from) / bins;
   const place = new Map(rows.map((worker, row) => [worker, row]));

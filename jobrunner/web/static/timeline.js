@@ -1,7 +1,7 @@
-// <job-timeline>: which attempt ran when and where, and below it the work of the whole job on the same time axis.
+// <job-timeline>: a Gantt chart of attempts by worker, above the job's throughput on the same time axis.
 //
-// Up to BARS_MAX attempts in view are bars, side by side on the lanes of their worker. More of them are a density
-// picture: one row a worker, the darker the more of its slots are busy. Failed attempts are always drawn.
+// Up to BARS_MAX visible attempts are drawn as bars in their worker's lanes. More are drawn as a heat map of slot
+// utilization, with one row per worker. Failed attempts are always drawn.
 
 import { bytes, clock, digits, duration, many, zone } from "./format.js";
 import { between, density, FAILED, FATES, lanes, LOST, rates, RUNNING, workers } from "./tasks.js";
@@ -9,13 +9,13 @@ import { between, density, FAILED, FATES, lanes, LOST, rates, RUNNING, workers }
 const BARS_MAX = 2000;
 const LANE_PX = 14;
 const HEIGHT_PX = [56, 420];
-const AXIS_PX = 96; // All pictures have their left edge at the same place.
-const RIGHT_PX = 28; // Half of the last time of day.
+const AXIS_PX = 96; // Fixed, so that all charts align.
+const RIGHT_PX = 28; // Half the width of the last axis label.
 const CURVE_PX = 54;
-const RATE_MIN = 50; // Of a few tasks, tasks a second say nothing.
+const RATE_MIN = 50; // With fewer tasks, a rate is not informative.
 const CURVES = [["running", (slots) => `${many(Math.ceil(slots - 0.01), "slot")} busy`], ["done", (rate) => `${digits(rate)} tasks/s`], ["read", (rate) => `${bytes(rate)}/s`]];
 
-// The colours of the theme, as the canvas wants them.
+// The theme's colours, resolved for the canvas.
 export function colours(element) {
   const style = getComputedStyle(element);
   return new Proxy({}, { get: (_, name) => style.getPropertyValue(`--${name}`) });
@@ -25,7 +25,7 @@ export const axisFont = "11px system-ui, sans-serif";
 
 let plot = null;
 
-// Call `build` when uPlot is there. The first call loads it.
+// Call `build` once uPlot has loaded. The first call loads it.
 export function whenReady(build) {
   if (globalThis.uPlot) return build();
   plot ??= new Promise((done) => {
@@ -43,7 +43,7 @@ class JobTimeline extends HTMLElement {
   #tip = document.createElement("div");
   #resize = new ResizeObserver(([entry]) => this.#fit(Math.floor(entry.contentRect.width)));
   #redraw = () => this.#build();
-  #picture = null; // Where each bar lies, for the mouse.
+  #picture = null; // Bar positions, for hit testing.
 
   // all: from collect(). submitted: Unix ms. marked: a worker, or undefined. view: [from, to] in seconds, or null. onzoom, onopen: callbacks.
   set data(data) {
@@ -78,7 +78,7 @@ class JobTimeline extends HTMLElement {
     }
   }
 
-  // The whole time of the job, in Unix seconds.
+  // The job's full time range, in Unix seconds.
   #whole() {
     const { all, submitted } = this.given;
     let last = 1;
@@ -155,7 +155,7 @@ class JobTimeline extends HTMLElement {
     return plot;
   }
 
-  // The wheel alone scrolls the page. With Ctrl it zooms, with Shift or sideways it moves along the time.
+  // The wheel alone scrolls the page. With Ctrl it zooms, and with Shift or horizontally it pans.
   #wheel(event, plot) {
     const { min, max } = plot.scales.x;
     const aside = event.shiftKey ? event.deltaY || event.deltaX : event.deltaX;
@@ -222,7 +222,7 @@ class JobTimeline extends HTMLElement {
     ctx.restore();
   }
 
-  // Say what lies under the mouse.
+  // Update the tooltip.
   #point(plot) {
     const { all, submitted } = this.given;
     const { left, top } = plot.cursor;
@@ -252,7 +252,7 @@ class JobTimeline extends HTMLElement {
 
   // --- curves -------------------------------------------------------------------------------------------------------
 
-  // Its axis names only the highest value.
+  // The y axis labels only the maximum.
   #curve(range, found, name, format) {
     const { submitted } = this.given;
     const most = Math.max(...found[name]);
@@ -267,7 +267,7 @@ class JobTimeline extends HTMLElement {
   }
 }
 
-// As short as the distance between ticks allows.
+// Format ticks as briefly as their spacing allows.
 function timeOfDay(second, [first, next]) {
   const text = clock(second * 1000);
   if (next - first >= 60) return text.slice(0, 5);

@@ -1,10 +1,10 @@
-// Says in a sentence what happened to a job. Pure functions.
+// One-line descriptions of jobs and attempts. Pure functions.
 
 import { bytes, count, duration, many } from "./format.js";
 
 export const LIVE = new Set(["queued", "running", "committing"]);
 
-// The place in the user's code where an exception came from: {file, line, name, code}, or null.
+// The innermost user frame of a traceback: {file, line, name, code}, or null.
 export function origin(traceback) {
   const frames = [...(traceback ?? "").matchAll(/^ *File "(.+)", line (\d+)(?:, in (.+))?\n(?: {4}(.+))?/gm)]
     .map(([, file, line, name, code]) => ({ file, line, name, code: code?.trim() }));
@@ -28,11 +28,11 @@ export function progress(job) {
   return { done: sum("done"), tasks: sum("tasks"), running: sum("running") };
 }
 
-// What a job waits for, since when, and behind whom. "" while it only works.
+// A job's wait reason and duration, and what blocks it. "" while it is making progress.
 export function waiting(job, now) {
   if (!job.waiting_for || job.stages.some((stage) => job.waiting_for.startsWith(`${stage.name}:`))) return "";
-  const since = job.waiting_since ? ` for ${duration((now - Date.parse(job.waiting_since)) / 1000)}` : "";
-  return `waits${since} for ${job.waiting_for}${job.waiting_behind ? `: ${job.waiting_behind}` : ""}`;
+  const since = job.waiting_since ? ` ${duration((now - Date.parse(job.waiting_since)) / 1000)}` : "";
+  return `waiting${since} for ${job.waiting_for}${job.waiting_behind ? `: ${job.waiting_behind}` : ""}`;
 }
 
 export const excluded = ({ worker, host, path, reason }) =>
@@ -52,16 +52,16 @@ export function summary(job, now) {
 
 export const CAUSES = {
   done: "done", running: "running", exception: "exception", fatal: "fatal error", signal: "killed by a signal",
-  exited: "its process ended", memory: "out of memory", timeout: "no progress", storage: "disk or store failed",
-  input_changed: "its input has changed", lost_worker: "its worker was lost", lost_input: "map output was lost",
-  preempted: "taken back", superseded: "another attempt was faster", operator: "stopped",
+  exited: "process exited", memory: "out of memory", timeout: "no progress", storage: "storage error",
+  input_changed: "input changed", lost_worker: "worker lost", lost_input: "map output lost",
+  preempted: "preempted", superseded: "superseded by a faster attempt", operator: "stopped",
   no_access: "no access to a path", outcome_unknown: "outcome unknown",
 };
 
 export const cause = (state) => CAUSES[state] ?? state;
 
-// Attempts that ended in the same way: [{message, state, attempts}], the most frequent first.
-export function alike(attempts) {
+// Group attempts by outcome: [{message, state, attempts}], most frequent first.
+export function byOutcome(attempts) {
   const groups = new Map();
   for (const one of attempts) {
     const key = JSON.stringify([one.state, one.message]);

@@ -57,5 +57,5 @@ def test_slow_publication_is_speculated_and_leaves_one_output(
     wait_until(lambda: not entries(tmp_path, "*.jr-*"), what="the clean-up after a late second set-up")
     check_output(cluster, status, text)
     assert len(entries(tmp_path / "out", "part-*")) == FILES
-    events = handle.story().events
+    events = handle.history().events
     assert [one.what for one in events if one.stage == "publish"] == ["assigned", "assigned", "superseded", "done"]

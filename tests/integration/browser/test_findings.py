@@ -13,7 +13,7 @@ RUN = """([name, known, rows]) => {
   const columns = ["stage", "worker", "began", "ended", "read"];
   const tasks = Object.fromEntries(columns.map((column, place) => [column, rows.map((row) => row[place])]));
   Object.assign(tasks, { count: rows.length, fate: rows.map(() => 0) });
-  return $findings_js[name]({ cluster: null, story: [], ...known, tasks })?.text ?? null;
+  return $findings_js[name]({ cluster: null, history: [], ...known, tasks })?.text ?? null;
 }"""
 STAGES = [
     {"name": "map", "kind": "map", "tasks": 8, "done": 8, "running": 0, "attempts": {"started": 8}},
@@ -38,8 +38,8 @@ def fetch(seconds: float) -> dict[str, Any]:
 
 def repeats(started: int, done: int) -> dict[str, Any]:
     stage = {**STAGES[0], "done": done, "attempts": {"started": started, "failed": 0, "superseded": 0}}
-    story = [{"what": "worker lost", "worker": "worker 7", "cause": "its process ended", "since": 0}]
-    return {**job(stages=[stage]), "story": story}
+    history = [{"what": "worker lost", "worker": "worker 7", "cause": "its process ended", "since": 0}]
+    return {**job(stages=[stage]), "history": history}
 
 
 REDUCES: Rows = [[1, 0, 1000, 3000, 100]]
@@ -47,10 +47,10 @@ CLUSTER = {"workers": [{"state": "live", "slots": 16}]}
 SLOW: Rows = [[0, 4, 0, 2500, 1_000_000] for _ in range(5)]
 CASES: list[tuple[str, dict[str, Any], Rows, Any, dict[str, Any], Rows]] = [
     ("skewedPartition", skew(900), REDUCES, "Partition 1 has 90 % of the bytes", skew(200), REDUCES),
-    ("slowWorker", job(), MAPS + SLOW, "Worker 4 needs 2.5 × as long", job(), MAPS + SLOW[:4]),
-    ("idleSlots", {**job(), "cluster": CLUSTER}, [[0, 0, 0, 9000, 1]], "8 of 16 slots had nothing to do", job(), MAPS),
+    ("slowWorker", job(), MAPS + SLOW, "Worker 4 takes 2.5 × as long", job(), MAPS + SLOW[:4]),
+    ("idleSlots", {**job(), "cluster": CLUSTER}, [[0, 0, 0, 9000, 1]], "8 of 16 slots were idle", job(), MAPS),
     ("tinyTasks", job(), [[0, 0, 0, 40, 1]] * 1001, "Half of all tasks take under 40 ms", job(), MAPS),
-    ("repeated", repeats(30, 20), MAPS, "10 attempts of 30 ran again: worker 7 was lost", repeats(20, 20), MAPS),
+    ("repeated", repeats(30, 20), MAPS, "10 of 30 attempts had to be rerun: worker 7 was lost", repeats(20, 20), MAPS),
     ("nothingRan", job(), [*MAPS, [0, 0, 42_000, 43_000, 1]], "Nothing ran for 41 s", job(), MAPS),
     ("slowFetch", fetch(6.0), [], "Reduce tasks waited for map output during 60 %", fetch(0.5), []),
 ]

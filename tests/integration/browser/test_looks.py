@@ -123,8 +123,8 @@ def test_shared_link_shows_same_view(cluster: LocalCluster, tmp_path: Path, visi
     page.mouse.down()
     page.mouse.move(box["x"] + box["width"] * 0.6, box["y"] + 5, steps=4)
     page.mouse.up()
-    expect(page.get_by_role("link", name="Show all of it")).to_be_visible()
+    expect(page.get_by_role("link", name="Reset zoom")).to_be_visible()
     query = "?" + page.url.split("?")[1]
     other = visit(master=2).open(query)
-    expect(other.get_by_role("link", name="Show all of it")).to_be_visible()
+    expect(other.get_by_role("link", name="Reset zoom")).to_be_visible()
     expect(other.locator("job-timeline canvas").first).to_be_visible()

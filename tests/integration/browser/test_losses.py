@@ -50,7 +50,7 @@ def test_page_survives_leader_change(cluster: LocalCluster, tmp_path: Path, visi
     cluster.kill_master(leader)
     (tmp_path / "gate").touch()
     expect(row).to_contain_text("committed")
-    expect(page.locator(".health")).not_to_contain_text(f"master {leader} leads")
+    expect(page.locator(".health")).not_to_contain_text(f"leader: master {leader}")
 
 
 def test_page_can_reopen_on_another_master_after_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
@@ -62,7 +62,7 @@ def test_page_can_reopen_on_another_master_after_kill(cluster: LocalCluster, tmp
     visitor = visit(master=1, tolerated=LOSSES)
     page = visitor.open(f"?job={handle.id}&tz=utc")
     expect(page.locator(".now")).to_contain_text("running")
-    expect(page.locator(".health")).to_contain_text("leads")
+    expect(page.locator(".health")).to_contain_text("leader: master")
     cluster.kill_master(1)
     expect(page).not_to_have_url(re.compile(re.escape(visitor.url)))
     assert page.url.endswith(f"/?job={handle.id}&tz=utc")

@@ -52,7 +52,7 @@ window.fetch = async (path, options) => {
   const from = Number(/columns\\?from=(\\d+)/.exec(path)?.[1]);
   if (from >= 0) return Response.json({ stage: "map", from, tasks, columns });
   const answer = await ask(path, options);
-  if (/story$/.test(path)) await new Promise((done) => setTimeout(done, 1000));  // The click comes before.
+  if (/history$/.test(path)) await new Promise((done) => setTimeout(done, 1000));  // The click comes before.
   if (!/jobs\\/[^/?]+$/.test(path)) return answer;
   const job = await answer.json();
   const stages = [{ ...job.stages[0], tasks, done: tasks, running: 0 }];

@@ -5,7 +5,7 @@ tests:
   - name: a master that hangs, a full disk, a worker that comes and goes, a stalled job
     interval: 1m
     input_series:
-      - {series: 'jobrunner_master_leads{cluster="c",instance="a"}', values: "1x60"}
+      - {series: 'jobrunner_master_is_leader{cluster="c",instance="a"}', values: "1x60"}
       - {series: 'jobrunner_raft_applied_index{cluster="c",instance="a"}', values: "0+1000x60"}
       - {series: 'jobrunner_raft_applied_index{cluster="c",instance="b"}', values: "0+900x60"}
       - {series: 'jobrunner_raft_applied_index{cluster="c",instance="d"}', values: "0+100x60"}

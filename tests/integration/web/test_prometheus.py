@@ -109,7 +109,7 @@ def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(t
             assert set(re.findall(r"jobrunner_\w+", text)) <= known, text
         missing = {one for one in curves() if not prometheus.query(one)}
         wait_until(lambda: not {one for one in missing if not prometheus.query(one)}, what=f"data for {missing}")
-        assert prometheus.query("sum(jobrunner_master_leads)")[0]["value"][1] == "1"
+        assert prometheus.query("sum(jobrunner_master_is_leader)")[0]["value"][1] == "1"
         assert prometheus.ask("alerts")["alerts"] == []
         assert {one["health"] for group in prometheus.ask("rules")["groups"] for one in group["rules"]} == {"ok"}
         cluster.kill_master(0)

@@ -120,7 +120,7 @@ def test_job_id_accepts_only_unique_prefix(masters: FakeMasters) -> None:
     _, err = invoke("kill", JOB[:-1], status=2)
     assert JOB in err and other in err and not any(isinstance(message, KillJob) for message in masters.told)
     del masters.jobs[other]
-    for command in ("status", "wait", "kill", "logs", "story"):
+    for command in ("status", "wait", "kill", "logs", "history"):
         invoke(command, JOB[:9])
     masters.attempts = [failed_attempt()]
     assert "Traceback: x" in invoke("logs", f"{JOB[:9]}/map/1/3")[0]

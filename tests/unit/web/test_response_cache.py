@@ -67,5 +67,5 @@ def test_job_history_resumes_from_last_event_id_on_any_master() -> None:
 
     source.ask = ask  # type: ignore[method-assign]
     batch = asyncio.run(batch_after(source, JOB, EventBatch([], 4, 2)))
-    assert ([event.kind for event in batch.events], batch.id) == (["job", "story", "story"], "9-5")
+    assert ([event.kind for event in batch.events], batch.id) == (["job", "history", "history"], "9-5")
     assert asyncio.run(batch_after(source, None, EventBatch([], 4))).id == "9"
