@@ -98,7 +98,7 @@ def without_grpc(filesystem: Any) -> Any:
     """
     from gcsfs.core import GCSFileSystem
 
-    if type(filesystem) is GCSFileSystem or not filesystem._location.startswith("http://"):
+    if type(filesystem) is GCSFileSystem or not filesystem.base.startswith("http://"):
         return filesystem
     return GCSFileSystem(*filesystem.storage_args, **filesystem.storage_options)
 

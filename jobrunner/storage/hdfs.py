@@ -70,6 +70,14 @@ class Tree(Protocol):
         ...
 
 
+def call_webhdfs(filesystem: Any, operation: str, path: str, *, method: str = "get", **parameters: str) -> Any:
+    """Send a WebHDFS request that fsspec has no method for, and return the HTTP response.
+
+    This is the only use of the private API of fsspec's WebHDFS client, which holds the session and credentials.
+    """
+    return filesystem._call(operation, method=method, path=path, **parameters)
+
+
 class FsspecTree:
     def __init__(self, filesystem: Any, scheme: str) -> None:
         self._filesystem = filesystem
@@ -118,7 +126,7 @@ class FsspecTree:
         try:
             if self._is_web:
                 arguments = {"destination": target, "renameoptions": "NONE"}
-                self._filesystem._call("RENAME", method="put", path=source, **arguments)
+                call_webhdfs(self._filesystem, "RENAME", source, method="put", **arguments)
             else:
                 self._filesystem.mv(source, target)
         except Exception as error:
@@ -138,7 +146,7 @@ class FsspecTree:
         if not self._is_web:  # pyarrow can only delete directories recursively.
             return False
         try:
-            self._filesystem._call("DELETE", method="delete", path=path, recursive="false")
+            call_webhdfs(self._filesystem, "DELETE", path, method="delete", recursive="false")
         except Exception as error:
             raise to_os_error(error, path) from error
         return True

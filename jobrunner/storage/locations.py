@@ -18,6 +18,7 @@ from typing import Any
 
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage.filesystem import open_filesystem
+from jobrunner.storage.hdfs import call_webhdfs
 from jobrunner.storage.mounts import LOCAL_DISKS, Mount, at_mount_of, read_mounts
 from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
 
@@ -81,7 +82,7 @@ def _connect(root: str) -> Iterator[Callable[[str], list[Extent]]]:
 def _web_blocks(filesystem: Any, path: str) -> list[Extent]:
     """Return a file's blocks using GET_BLOCK_LOCATIONS, since older NameNodes lack GETFILEBLOCKLOCATIONS."""
     extents = []
-    for block in filesystem._call("GET_BLOCK_LOCATIONS", path=path).json()["LocatedBlocks"]["locatedBlocks"]:
+    for block in call_webhdfs(filesystem, "GET_BLOCK_LOCATIONS", path).json()["LocatedBlocks"]["locatedBlocks"]:
         hosts = tuple(DataHost(node["hostName"], node["ipAddr"]) for node in block["locations"])
         extents.append(Extent(block["startOffset"], block["startOffset"] + block["block"]["numBytes"], hosts))
     return extents

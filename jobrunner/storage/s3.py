@@ -10,7 +10,7 @@ This module uses the session, credentials, retries and event loop of s3fs, but n
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import Any, cast
 
@@ -31,10 +31,14 @@ class S3Store:
         self._filesystem = filesystem
         self.honours_create = True  # Becomes False once the server rejects conditional requests as unsupported.
 
+    def _request(self, method: str, **arguments: Any) -> Coroutine[Any, Any, Any]:
+        """Call an S3 API method. This is the only use of s3fs's private API: its public `call_s3` always blocks."""
+        return cast("Coroutine[Any, Any, Any]", self._filesystem._call_s3(method, **arguments))
+
     def start(self, method: str, path: str, **arguments: Any) -> "Future[Any]":
         """Start a request for an object on the s3fs event loop and return its future."""
         bucket, key, _ = self._filesystem.split_path(path)
-        call = self._filesystem._call_s3(method, Bucket=bucket, Key=key, **arguments)
+        call = self._request(method, Bucket=bucket, Key=key, **arguments)
         return asyncio.run_coroutine_threadsafe(call, self._filesystem.loop)
 
     def call(self, method: str, path: str, **arguments: Any) -> Any:
@@ -50,7 +54,7 @@ class S3Store:
     def read(self, path: str) -> tuple[bytes, str]:
         async def whole() -> tuple[bytes, str]:
             bucket, key, _ = self._filesystem.split_path(path)
-            response = await self._filesystem._call_s3("get_object", Bucket=bucket, Key=key)
+            response = await self._request("get_object", Bucket=bucket, Key=key)
             async with response["Body"] as body:
                 return await body.read(), response["ETag"]
 
@@ -133,7 +137,7 @@ class S3Store:
         uploads: list[Staged] = []
         more: dict[str, str] = {}
         while True:
-            call = self._filesystem._call_s3("list_multipart_uploads", Bucket=bucket, Prefix=f"{key}/", **more)
+            call = self._request("list_multipart_uploads", Bucket=bucket, Prefix=f"{key}/", **more)
             try:
                 page = asyncio.run_coroutine_threadsafe(call, self._filesystem.loop).result()
             except Exception as error:
@@ -148,7 +152,7 @@ class S3Store:
             more = markers
 
     def _page(self, bucket: str, prefix: str, more: dict[str, str]) -> dict[str, Any]:
-        call = self._filesystem._call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix, **more)
+        call = self._request("list_objects_v2", Bucket=bucket, Prefix=prefix, **more)
         try:
             return cast("dict[str, Any]", asyncio.run_coroutine_threadsafe(call, self._filesystem.loop).result())
         except Exception as error:

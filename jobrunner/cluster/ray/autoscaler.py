@@ -33,12 +33,11 @@ from jobrunner.cluster.ray.daemon import (
     read_files,
     write_files,
 )
-from jobrunner.cluster.ray.head import import_ray
+from jobrunner.cluster.ray.head import draining_nodes, import_ray
 from jobrunner.cluster.ray.placement import (
     actors_of,
     common_options,
     daemon_actor,
-    draining_nodes,
     master_names,
     ray_ref,
     worker_bundle,

@@ -2,6 +2,7 @@
 
 import importlib
 import logging
+import math
 import os
 import signal
 import socket
@@ -58,23 +59,6 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
     return True
 
 
-def _enable_token(address: str) -> None:
-    """Make Ray's client send this user's authentication token to a local Ray.
-
-    In some versions, `ray start` requires the token if one exists, but the client sends it only if it discovered the
-    address itself.
-    """
-    try:
-        socket.create_server((address.rpartition(":")[0], 0)).close()
-        setup: Any = importlib.import_module("ray._private.authentication.authentication_token_setup")
-    except (OSError, ImportError):  # Ray is remote, so RAY_AUTH_MODE applies, or it has no token support.
-        return
-    enable = getattr(setup, "_enable_token_auth", None)  # Absent in versions that use only RAY_AUTH_MODE.
-    loader = getattr(setup, "AuthenticationTokenLoader", None)
-    if enable and loader and "RAY_AUTH_MODE" not in os.environ and loader.instance().has_token(ignore_auth_mode=True):
-        enable()
-
-
 @contextmanager
 def client_of_ray() -> Iterator[None]:
     """Disconnect from Ray on exit, unless the process was already connected.
@@ -98,13 +82,6 @@ def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) 
         connect(running, settings)
         return running, 0
     return _start_head(directory, settings, cpus)
-
-
-def _address_here() -> str:
-    """Return the address of the local Ray, which may have exited, or "" if none was started."""
-    import_ray()
-    utils = importlib.import_module("ray._private.utils")  # Ray has no public API for this address.
-    return os.environ.get("RAY_ADDRESS", "") or utils.read_ray_address(None) or ""
 
 
 def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, int]:
@@ -165,3 +142,42 @@ def end_head(pid: int, started: int) -> bool:
 
 def first_line(error: BaseException) -> str:
     return str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+
+
+# --- Ray's private API ------------------------------------------------------------------------------------------------
+# Ray has no public equivalent of these. Keep every use of `ray._private` in this section.
+
+
+def _enable_token(address: str) -> None:
+    """Make Ray's client send this user's authentication token to a local Ray.
+
+    In some versions, `ray start` requires the token if one exists, but the client sends it only if it discovered the
+    address itself.
+    """
+    try:
+        socket.create_server((address.rpartition(":")[0], 0)).close()
+        setup: Any = importlib.import_module("ray._private.authentication.authentication_token_setup")
+    except (OSError, ImportError):  # Ray is remote, so RAY_AUTH_MODE applies, or it has no token support.
+        return
+    enable = getattr(setup, "_enable_token_auth", None)  # Absent in versions that use only RAY_AUTH_MODE.
+    loader = getattr(setup, "AuthenticationTokenLoader", None)
+    if enable and loader and "RAY_AUTH_MODE" not in os.environ and loader.instance().has_token(ignore_auth_mode=True):
+        enable()
+
+
+def _address_here() -> str:
+    """Return the address of the local Ray, which may have exited, or "" if none was started."""
+    import_ray()
+    utils = importlib.import_module("ray._private.utils")
+    return os.environ.get("RAY_ADDRESS", "") or utils.read_ray_address(None) or ""
+
+
+def draining_nodes() -> dict[str, float]:
+    """Return the seconds until Ray removes each draining node, by node id, or inf if there is no deadline.
+
+    Nodes are drained by preemption, Ray's autoscaler or `ray drain-node`.
+    """
+    state: Any = importlib.import_module("ray._private.state").state
+    deadlines = state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
+    now_ms = time.time() * 1000
+    return {node: (at_ms - now_ms) / 1000 if at_ms else math.inf for node, at_ms in deadlines.items()}

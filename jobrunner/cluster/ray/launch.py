@@ -33,13 +33,12 @@ from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.local import wait_accepting
 from jobrunner.cluster.ray.autoscaler import AUTOSCALER, autoscaler_actor
 from jobrunner.cluster.ray.daemon import DaemonStatus, files_to_send, with_certificates_in
-from jobrunner.cluster.ray.head import client_of_ray, connect, end_head, find_or_start, import_ray
+from jobrunner.cluster.ray.head import client_of_ray, connect, draining_nodes, end_head, find_or_start, import_ray
 from jobrunner.cluster.ray.placement import (
     actors_of,
     alive_nodes,
     check_section,
     daemon_actor,
-    draining_nodes,
     group_name,
     masters_group,
     ray_ref,

@@ -3,7 +3,6 @@
 import contextlib
 import importlib
 import json
-import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -12,7 +11,7 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, home_of
-from jobrunner.cluster.ray.head import first_line, import_ray
+from jobrunner.cluster.ray.head import draining_nodes, first_line, import_ray
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.spec.settings import RaySection
@@ -281,17 +280,6 @@ def alive_nodes() -> list[dict[str, Any]]:
     """Return the nodes that accept new actors."""
     draining = draining_nodes()
     return [node for node in import_ray().nodes() if node["Alive"] and node["NodeID"] not in draining]
-
-
-def draining_nodes() -> dict[str, float]:
-    """Return the seconds until Ray removes each draining node, by node id, or inf if there is no deadline.
-
-    Nodes are drained by preemption, Ray's autoscaler or `ray drain-node`.
-    """
-    state: Any = importlib.import_module("ray._private.state").state  # Ray has no public API for this.
-    deadlines = state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
-    now_ms = time.time() * 1000
-    return {node: (at_ms - now_ms) / 1000 if at_ms else math.inf for node, at_ms in deadlines.items()}
 
 
 def directories(cluster: ClusterDir) -> dict[str, set[int]]:
