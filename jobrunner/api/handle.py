@@ -335,7 +335,7 @@ def _delete_unseen_sentinel(status: JobStatus) -> None:
     is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
     if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
         return
-    from jobrunner.commit.recovery import open_location
+    from jobrunner.commit.registry import committer_at
 
     with contextlib.suppress(OSError, JobrunnerError):
-        open_location(status.output).delete_lone_sentinel(status.id)
+        committer_at(status.output).open_location(status.output).delete_lone_sentinel(status.id)

@@ -6,12 +6,13 @@ from collections.abc import Callable, Container
 
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
 from jobrunner.commit.directory.checks import canonical_output
-from jobrunner.commit.recovery import Leftover, OutputLocation, open_location
+from jobrunner.commit.recovery import Leftover, OutputLocation
+from jobrunner.commit.registry import choose_committer
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import JobId
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.filesystem import use_config_dir
-from jobrunner.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.storage.urls import canonical_url, is_local, refuse_password, shown_url
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +28,9 @@ def clean_up_leftovers(
     """
     try:
         use_config_dir(settings.storage.config_dir)
+        refuse_password(url, "output")
         output = canonical_output(url) if is_local(url) else canonical_url(url)
-        location = open_location(output)
+        location = choose_committer(output, settings.output.commit).open_location(output)
         _discard_killed(location, output, job)
         leftovers = [one for one in location.leftovers() if one.job != job]
     except (JobrunnerError, OSError) as error:

@@ -53,14 +53,13 @@ from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest, 
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
 from jobrunner.spec.settings import InputSection, Settings
-from jobrunner.storage.urls import canonical_url, is_local, plain_url, shown_url
+from jobrunner.storage.urls import canonical_url, plain_url, shown_url
 from jobrunner.system import machine_bytes
 
 if TYPE_CHECKING:
     from jobrunner.planner.build import BuiltJob
     from jobrunner.spec.job import JobSpec
-    from jobrunner.spec.plan_values import CommitPlan
-    from jobrunner.storage.capabilities import StoreCapabilities
+    from jobrunner.spec.plan_values import CommitPlan, OutputTarget
     from jobrunner.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -243,27 +242,18 @@ def validate(job: JobDefinition, request: JobRequest, settings: Settings) -> "Jo
     )
 
 
-def _check_output(spec: "JobSpec", settings: Settings) -> "tuple[str, StoreCapabilities | None]":
-    """Check that the job may write its output. Return the canonical URL and, for an object store, its capabilities."""
+def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
+    """Check that the job may write its output. Return its canonical URL and its committer."""
+    from jobrunner.commit.committer import OutputRequest
+    from jobrunner.commit.registry import choose_committer
+
     if settings.output.guard:
         from jobrunner.external_locks.address import parse_external_lock
 
         parse_external_lock(settings.output.guard)
     inputs = tuple(chain.from_iterable(_file_urls(spec)))
-    if is_local(spec.output):
-        from jobrunner.commit.directory.checks import check_output
-
-        return check_output(spec.output, spec.if_exists, inputs), None
-    from jobrunner.commit.object_store.checks import check_store_output
-    from jobrunner.storage.filesystem import is_file_server
-
-    if is_file_server(spec.output):
-        raise SpecError(
-            f"output: found {shown_url(spec.output)}, allowed: a path or a store; FTP and SFTP are only read"
-        )
-    as_manifest = settings.output.commit == "manifest"
-    url, capabilities = check_store_output(spec.output, spec.if_exists, inputs, as_manifest=as_manifest)
-    return url, capabilities
+    committer = choose_committer(spec.output, settings.output.commit)
+    return committer.validate(OutputRequest(spec.output, spec.if_exists, inputs))
 
 
 def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
@@ -376,7 +366,7 @@ def _plan(
     job: JobDefinition,
     request: JobRequest,
     spec: "JobSpec",
-    output: "tuple[str, StoreCapabilities | None]",
+    output: "OutputTarget",
     listing: "Listing",
     unsplittable: frozenset[int],
     settings: Settings,
@@ -387,7 +377,6 @@ def _plan(
     """Pickle the functions, and build the plan and the message that submits it."""
     from jobrunner.planner.build import build_job
 
-    output_url, capabilities = output
     input_bytes = _total_bytes(listing)
     settings, needs = _with_memory(job, settings)
     if one_host and settings.shuffle.compression == "auto" and 0 <= input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
@@ -405,11 +394,10 @@ def _plan(
         settings,
         cuts=_sample_cuts(job, spec, listing, settings, code, has_whole_files=bool(unsplittable)),
         code=code,
-        output_url=output_url,
+        target=output,
         hash_version=HASH_VERSION,
         submitted_ms=time.time_ns() // 1_000_000,
         user=request.user or _user(),
-        capabilities=capabilities,
         slots=slots() if foldable and not has_one_map else 0,
         uncut=unsplittable,
         shown_params=mask_params(request.params),
@@ -419,7 +407,7 @@ def _plan(
         seeds=draw_seeds(),
     )
     if built.submit.not_promised:
-        logger.warning("output %s: %s", shown_url(output_url), "; ".join(built.submit.not_promised))
+        logger.warning("output %s: %s", shown_url(output.url), "; ".join(built.submit.not_promised))
     if settings.input.locality and not one_host:
         built = _with_locations(built, settings)
     return _with_sharing(built, request, needs)
@@ -520,7 +508,7 @@ def _sentinel(plan: "CommitPlan") -> Iterator[None]:
 
     Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
     """
-    from jobrunner.commit.committer import committer_for
+    from jobrunner.commit.registry import committer_for
 
     committer = committer_for(plan)
     try:

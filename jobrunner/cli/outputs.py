@@ -32,11 +32,12 @@ def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as
       jobrunner recover /data/counts
     """
     from jobrunner.cli.present import to_json
-    from jobrunner.commit.recovery import RecoveryOutcome, open_location
+    from jobrunner.commit.recovery import RecoveryOutcome
+    from jobrunner.commit.registry import committer_at
 
     use_stores(output, config, sets)
     try:
-        recovered = open_location(output).recover()
+        recovered = committer_at(output).recover(output)
     except OSError as error:
         raise unreadable(output, error) from error
     if as_json:
@@ -79,11 +80,11 @@ def gc(
     if output is None:
         _gc_runs(delete=delete)
         return
-    from jobrunner.commit.recovery import open_location
+    from jobrunner.commit.registry import committer_at
 
     use_stores(output, config, sets)
     try:
-        location = open_location(output)
+        location = committer_at(output).open_location(output)
         leftovers = location.leftovers()
         running = _running(where) if leftovers else set()
         needed = {one.job for one in leftovers if one.is_decided or one.job in running}
@@ -175,7 +176,7 @@ def verify(
       jobrunner verify counts
     """
     from jobrunner.cli.present import to_json
-    from jobrunner.commit.reader import verify_output
+    from jobrunner.commit.registry import committer_at
     from jobrunner.storage.urls import is_local, local_path, refuse_password
 
     refuse_password(output, "OUTPUT")
@@ -183,7 +184,7 @@ def verify(
         raise SpecError(f"OUTPUT: found {output!r}, allowed: the output directory of a job")
     use_stores(output, config, sets)
     try:
-        report = verify_output(output)
+        report = committer_at(output).verify(output)
     except OSError as error:
         raise unreadable(output, error) from error
     if as_json:

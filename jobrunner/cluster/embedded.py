@@ -390,7 +390,7 @@ class _Supervisor:
 
 def _import_for_all() -> None:
     """Import the modules shared by the fork server and the other processes. None imports numpy or Arrow."""
-    import jobrunner.commit.committer
+    import jobrunner.commit.registry
     import jobrunner.functions.reducers
     import jobrunner.planner.code_bundle
     import jobrunner.worker.core.attempts

@@ -128,11 +128,11 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
 
 
 def _discard_staged(job: RunJob) -> None:
-    from jobrunner.commit.recovery import open_location
+    from jobrunner.commit.registry import committer_at
 
     if job.is_unique:
         with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output will report the files.
-            open_location(job.output).discard(job.job)
+            committer_at(job.output).open_location(job.output).discard(job.job)
 
 
 def _delete(path: Path) -> None:

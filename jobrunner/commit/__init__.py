@@ -11,7 +11,8 @@ output. Its next operation then finds the source missing or the target occupied;
 On file systems, one atomic rename publishes the output; during a replacement the output is briefly absent. On object
 stores, files appear one at a time and `_SUCCESS` comes last, so read with `open_output` or wait for `_SUCCESS`.
 
-    committer.py    the committer interface and its two implementations, built on directory/ and object_store/
+    committer.py    the committer interface and the built-in committers, which use directory/ and object_store/
+    registry.py     committers by name, including plugins, and the choice of one for an output
     manifest.py     COMMIT.json and _SUCCESS
     reader.py       reading and verifying a committed output
     recovery.py     `recover` and `gc`, which need no masters

@@ -1,8 +1,9 @@
-"""The output committer interface and its implementations. Committers run in worker processes.
+"""The output committer interface and the built-in committers. `registry.py` maps names to these classes.
 
-    plan.output.commit   directory                  ─► DirectoryCommitter                 local file systems, NFS
-                         rename                     ─► DirectoryCommitter on a RenameDisk  HDFS
-                         multipart, move, manifest  ─► ObjectStoreCommitter                S3, GCS and all other stores
+    directory        DirectoryCommitter     local file systems, NFS
+    rename           RenameCommitter        HDFS
+    multipart, move  ObjectStoreCommitter   S3, GCS
+    manifest         ManifestCommitter      any store
 
 The masters only decide which step is next. Any worker may run or repeat any step at any time.
 
@@ -15,28 +16,45 @@ import errno
 import os
 import time
 import uuid
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, ClassVar, Literal, Protocol
+
+import msgspec
 
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import AttemptOutput, OutputWriter, open_attempt
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
+from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.manifest import record_of
 from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt
-from jobrunner.commit.object_store.paths import StorePaths
+from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
 from jobrunner.errors import CommitRefused, CorruptData, StageGone
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import CommitPlan
+from jobrunner.spec.plan_values import CommitPlan, IfExists, OutputTarget
 from jobrunner.storage.capabilities import open_store
+from jobrunner.storage.hdfs import RENAME_SCHEMES, open_tree
 from jobrunner.storage.object_store import ManifestStore, ObjectStore
-from jobrunner.storage.urls import shown_url
+from jobrunner.storage.urls import canonical_url, is_local, scheme_of, shown_url
+
+if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+    from jobrunner.commit.reader import VerifyReport
+    from jobrunner.commit.recovery import OutputLocation, Recovered
+
+
+class OutputRequest(msgspec.Struct, frozen=True):
+    """The output that a job asks for. `url` is as the user gave it, and `inputs` are paths, globs and URLs."""
+
+    url: str
+    if_exists: IfExists
+    inputs: tuple[str, ...] = ()
 
 
 class AttemptFiles(Protocol):
@@ -57,33 +75,124 @@ class AttemptFiles(Protocol):
     ) -> None: ...
 
 
-class OutputCommitter(Protocol):
-    """The steps of one job's commit. See DirectoryCommitter for their contracts."""
+class OutputCommitter(ABC):
+    """A protocol that makes a job's output visible exactly once.
 
-    def write_sentinel(self) -> None: ...
-    def delete_sentinel(self) -> None: ...
-    def prove_access(self) -> None: ...
-    def check_writable(self, *, thorough: bool) -> None: ...
-    def set_up(self) -> None: ...
-    def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptFiles: ...
-    def discard_attempt(self, partition: int, attempt: int, token: int) -> None: ...
-    def publish(self, winners: Winners) -> None: ...
-    def retract(self) -> Literal["withdrawn", "published"]: ...
-    def clean_up(self) -> bool: ...
+    The class methods take a URL and run in the client. An instance runs the steps of one planned job. It must keep all
+    state in storage: each step may run on another host, be interrupted, be repeated, or resume after a long pause.
+    `tests/contract/test_committers.py` checks these requirements.
+    """
 
+    # If True, a worker's daemon calls `discard_attempt` as soon as an attempt is rejected, instead of leaving its files
+    # to `clean_up`. The call must load no storage library, and must be harmless for a winner of a finished job.
+    discards_eagerly: ClassVar[bool] = False
 
-def committer_for(plan: CommitPlan) -> OutputCommitter:
-    """Return the committer for a plan's output. Raises SpecError or OSError if its store cannot be opened."""
-    if plan.output.commit == "directory":
-        return DirectoryCommitter(plan)
-    if plan.output.commit == "rename":
-        from jobrunner.commit.directory.hdfs_disk import RenameDisk
-        from jobrunner.storage.hdfs import open_tree
+    @abstractmethod
+    def __init__(self, plan: CommitPlan) -> None: ...
 
-        tree, path = open_tree(plan.output.url)
-        return DirectoryCommitter(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
+    # --- before submission ---
 
-    return ObjectStoreCommitter(plan)
+    @classmethod
+    @abstractmethod
+    def supports(cls, url: str) -> bool:
+        """Return whether this committer can write to this kind of URL. Does no I/O."""
+
+    @classmethod
+    @abstractmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        """Check that a job can write this output now, without changing the output. Raises SpecError.
+
+        The result names the registered committer that will run the job, which may be a fallback for this store. This
+        check only serves to fail fast: `publish` must not rely on it.
+        """
+
+    @abstractmethod
+    def write_sentinel(self) -> None:
+        """Create the sentinel that `prove_access` looks for. Raises OSError."""
+
+    @abstractmethod
+    def delete_sentinel(self) -> None:
+        """Delete the sentinel of a job that no worker will clean up. Raises OSError."""
+
+    # --- on workers ---
+
+    @abstractmethod
+    def prove_access(self) -> None:
+        """Raise StageGone unless this host sees the sentinel or the job's published output. Raises OSError."""
+
+    @abstractmethod
+    def check_writable(self, *, thorough: bool) -> None:
+        """Raise OSError if this host cannot write the output.
+
+        With `thorough`, also test the staging directory and probe remote stores. Do not use it before setup, because
+        NFS clients cache negative lookups.
+        """
+
+    @abstractmethod
+    def set_up(self) -> None:
+        """Create the staging directory and any missing parents of the output.
+
+        Raises CommitRefused if that is impossible, and StageGone if this host cannot see the sentinel. If the masters
+        then report that the job has finished, the caller must run `clean_up`.
+        """
+
+    @abstractmethod
+    def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptFiles:
+        """Start an attempt, whose files no other attempt shares.
+
+        May raise Refused if the attempt has already run, and StageGone if the staging directory is gone.
+        """
+
+    @abstractmethod
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
+        """Delete the files of a losing or crashed attempt. Must not be called for a winner."""
+
+    @abstractmethod
+    def publish(self, winners: Winners) -> None:
+        """Durably publish the winners' files. With no winners, the output is empty.
+
+        Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
+        for `publish_tries_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
+        StageGone instead if this host cannot see the job's storage.
+        """
+
+    @abstractmethod
+    def retract(self) -> Literal["withdrawn", "published"]:
+        """After a refusal, fence off publication and restore any replaced output, unless the job was published.
+
+        Raises StorageFailed or StageGone if the outcome is not yet known.
+        """
+
+    @abstractmethod
+    def clean_up(self) -> bool:
+        """Delete all of the job's files except its output. Raises StorageFailed if any remain.
+
+        Return True if the sentinel was found, which proves that this host saw the job's storage.
+        """
+
+    # --- maintenance, without masters ---
+
+    @classmethod
+    def recognizes(cls, url: str) -> bool:
+        """Return whether the files at a supported URL need this committer's maintenance instead of the default's."""
+        return False
+
+    @classmethod
+    @abstractmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        """Return the files that jobs have left at an output. Raises SpecError if the URL is not a valid output."""
+
+    @classmethod
+    def recover(cls, url: str) -> "list[Recovered]":
+        """Finish every decided commit at an output. Idempotent. Raises CorruptData, StorageFailed or OSError."""
+        return cls.open_location(url).recover()
+
+    @classmethod
+    def verify(cls, url: str) -> "VerifyReport":
+        """Check a committed output, by default against its _SUCCESS. Raises OSError if `url` cannot be read at all."""
+        from jobrunner.commit.reader import verify_output
+
+        return verify_output(url)
 
 
 @contextmanager
@@ -106,11 +215,15 @@ def _set_up(committer: OutputCommitter, action: Callable[[], None], plan: Commit
     return committer.prove_access()
 
 
+# --- file systems -----------------------------------------------------------------------------------------------------
+
 _tested_devices: set[int | None] = set()  # Cached across jobs.
 
 
-class DirectoryCommitter:
-    """A committer that publishes by renaming a directory. Stateless, so a job's steps may run on different hosts."""
+class DirectoryCommitter(OutputCommitter):
+    """A committer that publishes by renaming a directory on a POSIX file system."""
+
+    discards_eagerly = True
 
     def __init__(
         self,
@@ -127,16 +240,29 @@ class DirectoryCommitter:
         self._tested = _tested_devices if disk is None else None
         self._retry = RetryPolicy(plan.publish_tries_max, plan.retry_ms, sleep)
 
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return is_local(url)
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.commit.directory.checks import check_output
+
+        return OutputTarget(check_output(request.url, request.if_exists, request.inputs), "directory")
+
+    @classmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        from jobrunner.commit.recovery import DirectoryOutput
+
+        return DirectoryOutput(canonical_url(url), PosixDisk())
+
     def write_sentinel(self) -> None:
-        """Create the sentinel. Called by the client before submission. Raises OSError."""
         staging.write_sentinel(self.paths, self._disk)
 
     def delete_sentinel(self) -> None:
-        """Delete the sentinel of a job that no worker will clean up. Raises OSError."""
         staging.delete_sentinel(self.paths, self._disk)
 
     def prove_access(self) -> None:
-        """Raise StageGone unless this host sees the storage that the submitter saw. Raises OSError."""
         paths, disk = self.paths, self._disk
         if self._plan.output.has_sentinel:
             is_seen = staging.find_sentinel(paths, disk) is not None
@@ -149,11 +275,6 @@ class DirectoryCommitter:
             raise StageGone(f"{paths.parent} {what}", url=paths.output)
 
     def check_writable(self, *, thorough: bool) -> None:
-        """Raise OSError if this host cannot write the output.
-
-        With `thorough`, also test the staging directory and probe remote stores. Do not use it before setup, because
-        NFS clients cache negative lookups.
-        """
         paths, disk = self.paths, self._disk
         places = [os.path.dirname(staging.find_sentinel(paths, disk) or paths.output)]
         if thorough and disk.stat(paths.temporary) is not None:
@@ -169,65 +290,76 @@ class DirectoryCommitter:
             disk.remove_tree(probe)
 
     def set_up(self) -> None:
-        """Create the staging directory and any missing parents of the output.
-
-        Raises CommitRefused if that is impossible, and StageGone if this host cannot see the sentinel. If the masters
-        then report that the job has finished, the caller must run `clean_up`.
-        """
-
         def action() -> None:
             staging.set_up(self.paths, self._disk, self._tested)
 
         _set_up(self, lambda: self._retry.run(action, what="set up", url=self.paths.output), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
-        """Start an attempt. Raises Refused if it has already run, and StageGone if the staging directory is gone."""
         hides = self._plan.output.hides_parts
         return open_attempt(
             self.paths, self._disk, partition=partition, attempt=attempt, token=token, hides_parts=hides
         )
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
         path = self.paths.attempt(partition=partition, attempt=attempt, token=token)
         self._disk.remove_tree(path)
 
     def publish(self, winners: Winners) -> None:
-        """Durably publish the winners' files. With no winners, the output contains only _SUCCESS.
-
-        Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
-        for `publish_tries_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
-        StageGone instead if this host cannot see the job's storage.
-        """
         publisher = Publisher(self.paths, record_of(self._plan, winners), self._disk)
         with _proving_refusals(self):
             self._retry.run(publisher.publish, what="publish", url=self.paths.output)
 
     def retract(self) -> Literal["withdrawn", "published"]:
-        """After a refusal, fence off publication and restore any replaced output, unless the job was published.
-
-        Raises StorageFailed or StageGone if the outcome is not yet known.
-        """
         published = self._retry.run_unrefusable(
             lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
         )
         return "published" if published else "withdrawn"
 
     def clean_up(self) -> bool:
-        """Delete all of the job's files except its output. Raises StorageFailed if any remain.
-
-        Return True if the sentinel was found, which proves that this host saw the job's storage.
-        """
         return self._retry.run_unrefusable(
             lambda: staging.clean_up(self.paths, self._disk), what="clean up after", url=self.paths.output
         )
 
 
+class RenameCommitter(DirectoryCommitter):
+    """A committer that publishes by renaming a directory on HDFS."""
+
+    discards_eagerly = False
+
+    def __init__(self, plan: CommitPlan) -> None:
+        tree, path = open_tree(plan.output.url)
+        super().__init__(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return scheme_of(url) in RENAME_SCHEMES
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        """Fall back to a manifest if the server's renames are unreliable."""
+        from jobrunner.commit.object_store.checks import check_tree_output
+
+        target = check_tree_output(request.url, request.if_exists, request.inputs)
+        return target or ObjectStoreCommitter.validate(request)
+
+    @classmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        from jobrunner.commit.recovery import DirectoryOutput
+
+        output = canonical_url(url)
+        check_store_url(output)
+        store, path = open_store(output)
+        if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
+            return ObjectStoreCommitter.open_location(url)
+        return DirectoryOutput(path, RenameDisk(open_tree(output)[0], refuses=False))  # False is always safe.
+
+
 # --- object stores ---------------------------------------------------------------------------------------------------
 
 
-class ObjectStoreCommitter:
-    """A stateless committer that publishes by writing the manifest. See DirectoryCommitter for the methods."""
+class ObjectStoreCommitter(OutputCommitter):
+    """A committer that releases staged files and then writes the manifest. It uses the store's best way to release."""
 
     def __init__(
         self, plan: CommitPlan, *, store: ObjectStore | None = None, sleep: Callable[[float], None] = time.sleep
@@ -239,6 +371,25 @@ class ObjectStoreCommitter:
         self._plan = plan
         self._retry = RetryPolicy(plan.publish_tries_max, plan.retry_ms, sleep)
         self._shown = shown_url(output.url)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return not is_local(url)
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.commit.object_store.checks import check_store_output
+
+        return check_store_output(request.url, request.if_exists, request.inputs)
+
+    @classmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        from jobrunner.commit.recovery import StoreOutput
+
+        output = canonical_url(url)
+        check_store_url(output)
+        store, path = open_store(output)
+        return StoreOutput(output, path, store)
 
     def write_sentinel(self) -> None:
         self.store.put(self.paths.sentinel, self.paths.job.encode())
@@ -279,7 +430,8 @@ class ObjectStoreCommitter:
         discard_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
 
     def publish(self, winners: Winners) -> None:
-        publisher = StorePublisher(self.paths, record_of(self._plan, winners), self.store)
+        keeps_hidden = self._plan.output.hides_parts and self.store.kind == "manifest"
+        publisher = StorePublisher(self.paths, record_of(self._plan, winners, keeps_hidden=keeps_hidden), self.store)
         with _proving_refusals(self):
             self._retry.run(publisher.publish, what="publish", url=self._shown)
 
@@ -294,3 +446,13 @@ class ObjectStoreCommitter:
         return self._retry.run_unrefusable(
             lambda: clean_up_store(self.paths, self.store), what="clean up after", url=self._shown
         )
+
+
+class ManifestCommitter(ObjectStoreCommitter):
+    """A committer that leaves files where the attempts wrote them, even if the store could release them."""
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.commit.object_store.checks import check_store_output
+
+        return check_store_output(request.url, request.if_exists, request.inputs, as_manifest=True)

@@ -6,13 +6,13 @@ COMMIT.json records a decided commit, and lets any process publish the output wi
 _SUCCESS is the manifest for readers. If it exists, so do all the files that it lists.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
 
 from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, is_part_name
-from jobrunner.commit.object_store.paths import ROOT, kept_path
+from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
@@ -39,7 +39,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     winners: list[Winner]
     counters: dict[str, int]
     inputs: list[InputEntry]
-    commit: str = "directory"  # How the output is published: a CommitKind.
+    commit: str = "directory"  # The name of the committer.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
     keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
     formats: list[FormatEntry] = []
@@ -106,7 +106,7 @@ def make_record(
     inputs: Iterable[InputFile],
     commit: str = "directory",
     not_promised: Sequence[str] = (),
-    hides_parts: bool = False,
+    keeps_hidden: bool = False,
     formats: Sequence[FormatEntry] = (),
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
@@ -119,14 +119,14 @@ def make_record(
         [InputEntry(shown_url(file.url), file.bytes, file.mtime_ns, file.etag) for file in inputs],
         commit,
         list(not_promised),
-        keeps_hidden=hides_parts and commit == "manifest",
+        keeps_hidden,
         formats=list(formats),
     )
     _check_files(record.winners, where=f"the winners of {job}")
     return record
 
 
-def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
+def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False) -> CommitRecord:
     """Return the commit record for a plan and its winners. Raises CorruptData if the winners conflict."""
     return make_record(
         plan.job,
@@ -137,7 +137,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         inputs=plan.inputs,
         commit=plan.output.commit,
         not_promised=plan.output.not_promised,
-        hides_parts=plan.output.hides_parts,
+        keeps_hidden=keeps_hidden,
         formats=plan.output.formats,
     )
 
@@ -158,9 +158,16 @@ def decode_record(data: bytes, *, where: str) -> CommitRecord:
     return record
 
 
-def make_manifest(record: CommitRecord) -> Manifest:
-    """Return the manifest for a record, with parts in partition order."""
-    files = [_part(record, winner, file) for winner in record.winners for file in winner.files]
+def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], str] | None = None) -> Manifest:
+    """Return the manifest for a record, with parts in partition order.
+
+    `path_of` returns a file's path relative to the output, for committers that do not give files their part names.
+    """
+    files = [
+        _part(winner, file, path_of(winner, file) if path_of else "")
+        for winner in record.winners
+        for file in winner.files
+    ]
     parts = [file for file in files if file.output == MAIN_OUTPUT]
     bad = [file for file in files if file.output == BAD_RECORDS]
     named = [file for file in files if file.output not in (MAIN_OUTPUT, BAD_RECORDS)]
@@ -211,8 +218,7 @@ def listed_directories(names: Iterable[str]) -> set[str]:
     return {name.partition("/")[0] for name in names if "/" in name} - {ROOT}
 
 
-def _part(record: CommitRecord, winner: Winner, file: OutputFile) -> Part:
-    kept = kept_path(record.job, winner, file.file, is_hidden=record.keeps_hidden)
+def _part(winner: Winner, file: OutputFile, path: str) -> Part:
     return Part(
         name=file.file,
         output=file.output,
@@ -222,7 +228,7 @@ def _part(record: CommitRecord, winner: Winner, file: OutputFile) -> Part:
         records=file.records,
         bytes=file.bytes,
         checksum=file.checksum,
-        path=kept if record.commit == "manifest" else "",
+        path=path,
         types=msgspec.json.decode(file.schema or file.types or b"[]"),
     )
 

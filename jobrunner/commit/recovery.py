@@ -11,20 +11,17 @@ from typing import Protocol
 import msgspec
 
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, is_directory
-from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, move_to_trash
 from jobrunner.commit.manifest import CommitRecord, decode_record
-from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url, job_of_staging_path
+from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store
 from jobrunner.commit.object_store.staging import inspect_store_output, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
-from jobrunner.storage.capabilities import open_store
-from jobrunner.storage.hdfs import RENAME_SCHEMES, open_tree
 from jobrunner.storage.object_store import ManifestStore, ObjectStore, Staged
-from jobrunner.storage.urls import canonical_url, is_local, local_path, refuse_password, scheme_of, shown_url
+from jobrunner.storage.urls import local_path, shown_url
 
 _RETRY = RetryPolicy(tries_max=10, retry_ms=500)
 
@@ -71,19 +68,6 @@ class OutputLocation(Protocol):
     def delete_lone_sentinel(self, job: JobId) -> None:
         """Delete a finished job's sentinel, unless the job has other files here."""
         ...
-
-
-def open_location(url: str) -> OutputLocation:
-    """Open the output location at `url`. Raises SpecError if it is not a valid output URL."""
-    refuse_password(url, "OUTPUT")
-    output = canonical_url(url)
-    if is_local(url):
-        return DirectoryOutput(output, PosixDisk())
-    check_store_url(output)
-    store, path = open_store(output)
-    if scheme_of(output) in RENAME_SCHEMES and not store.list_files(f"{path}/{ROOT}"):
-        return DirectoryOutput(path, RenameDisk(open_tree(output)[0], refuses=False))  # False is always safe.
-    return StoreOutput(output, path, store)
 
 
 # --- file systems with atomic rename ---------------------------------------------------------------------------------

@@ -18,12 +18,20 @@ from jobrunner.protocol.client import Edge, EdgeKind, HostRules, StageSpec, Subm
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
 from jobrunner.spec.job import JobSpec
-from jobrunner.spec.plan_values import DataHost, Extent, InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
+from jobrunner.spec.plan_values import (
+    DataHost,
+    Extent,
+    InputFile,
+    InputPlan,
+    OutputPlan,
+    OutputTarget,
+    Piece,
+    ShufflePlan,
+)
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
-    from jobrunner.storage.capabilities import StoreCapabilities
     from jobrunner.storage.listing import Listing
 
 SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
@@ -112,11 +120,10 @@ def build_job(
     settings: Settings,
     *,
     code: bytes,
-    output_url: str,
+    target: OutputTarget,
     hash_version: int,
     submitted_ms: int,
     user: str,
-    capabilities: "StoreCapabilities | None" = None,
     cuts: list[bytes] | None = None,
     slots: int = 0,
     uncut: Container[int] = frozenset(),
@@ -128,8 +135,7 @@ def build_job(
 ) -> BuiltJob:
     """Build the plan, the blobs and the command that submits the job.
 
-    `output_url` must be canonical. `code` is the compressed code bundle. `capabilities` describes the output store, or
-    is None for a local file system. `cuts` are the encoded boundary keys for range partitioning, or None for hash
+    `code` is the compressed code bundle. `cuts` are the encoded boundary keys for range partitioning, or None for hash
     partitioning. `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
     `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
 
@@ -140,9 +146,8 @@ def build_job(
         listing,
         settings,
         code=blob_hash(code),
-        output_url=output_url,
+        target=target,
         hash_version=hash_version,
-        capabilities=capabilities,
         cuts=cuts,
         uncut=uncut,
         brings_files=brings_files,
@@ -154,7 +159,7 @@ def build_job(
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
-        output=output_url,
+        output=target.url,
         plan=blob_hash(plan_blob),
         code=plan.code,
         stages=[stage.spec for stage in plan.stages],
@@ -200,9 +205,8 @@ def build_plan(
     settings: Settings,
     *,
     code: Hash,
-    output_url: str,
+    target: OutputTarget,
     hash_version: int,
-    capabilities: "StoreCapabilities | None" = None,
     cuts: list[bytes] | None = None,
     uncut: Container[int] = frozenset(),
     brings_files: bool = False,
@@ -228,7 +232,7 @@ def build_plan(
         if spec.has_reduce:
             stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1)
     formats = {one.output: output_format(one.output_format or spec.output_format) for one in spec.stages if one.output}
-    outputs = {name: _output(spec, format, output_url, capabilities, compression) for name, format in formats.items()}
+    outputs = {name: _output(spec, format, target, compression) for name, format in formats.items()}
     entries = tuple(manifest_entry(name, format) for name, format in formats.items())
     return JobPlan(
         job=JobId(spec.job),
@@ -257,9 +261,7 @@ def build_plan(
     )
 
 
-def _output(
-    spec: JobSpec, format: OutputFormat, url: str, capabilities: "StoreCapabilities | None", compression: str
-) -> OutputPlan:
+def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
     """Build the output plan. Raise SpecError if compression is requested for a format that does not support it."""
     if compression != "none" and not format.is_text:
         raise SpecError(
@@ -267,17 +269,19 @@ def _output(
             "only with line-based formats"
         )
     extension = format.extension + _COMPRESSED[compression]
-    plan = OutputPlan(url, spec.if_exists, format, extension, has_sentinel=True, hides_parts=True,
-                      is_on_overlay=is_on_overlay(url))  # fmt: skip
-    if capabilities is None:
-        return plan
-    return msgspec.structs.replace(
-        plan,
-        commit=capabilities.kind,
-        can_create=capabilities.create,
-        can_swap=capabilities.swap,
-        can_withdraw=capabilities.withdraw,
-        not_promised=capabilities.missing(),
+    return OutputPlan(
+        target.url,
+        spec.if_exists,
+        format,
+        extension,
+        commit=target.commit,
+        can_create=target.can_create,
+        can_swap=target.can_swap,
+        can_withdraw=target.can_withdraw,
+        not_promised=target.not_promised,
+        has_sentinel=True,
+        hides_parts=True,
+        is_on_overlay=is_on_overlay(target.url),
     )
 
 

@@ -9,9 +9,10 @@ from typing import Any, BinaryIO, Protocol, cast
 import msgspec
 import pyarrow as pa
 
-from jobrunner.commit.committer import AttemptFiles, committer_for
+from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import part_name
+from jobrunner.commit.registry import committer_for
 from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords

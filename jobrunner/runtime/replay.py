@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.commit.committer import committer_for
+from jobrunner.commit.registry import committer_for
 from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.planner.plan import JobPlan, blob_hash

@@ -11,7 +11,6 @@ import msgspec
 from jobrunner.ids import JobId
 
 IfExists = Literal["error", "replace"]
-CommitKind = Literal["directory", "multipart", "move", "manifest", "rename"]
 BadRecordPolicy = Literal["fail", "skip", "keep"]
 # An input or output format (see `jobrunner.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
@@ -90,6 +89,17 @@ class FormatEntry(msgspec.Struct, frozen=True):
     options: str = "{}"  # A JSON object, in a string because any `name` or `path` key in a manifest denotes a file.
 
 
+class OutputTarget(PlanValue, frozen=True):
+    """An output that a committer has validated."""
+
+    url: str  # Canonical.
+    commit: str = "directory"  # The name of the committer (see commit/registry.py).
+    can_create: bool = True  # This field and the next two mirror `storage.capabilities.StoreCapabilities`.
+    can_swap: bool = True
+    can_withdraw: bool = True
+    not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
+
+
 class OutputPlan(PlanValue, frozen=True):
     """The output's location and format. Its parts are named `part-00000` + extension."""
 
@@ -97,11 +107,11 @@ class OutputPlan(PlanValue, frozen=True):
     if_exists: IfExists
     format: PlannedFormat
     extension: str
-    commit: CommitKind = "directory"  # The commit protocol.
-    can_create: bool = True  # This field and the next two mirror `storage.capabilities.StoreCapabilities`.
+    commit: str = "directory"  # This field and the next four come from the OutputTarget.
+    can_create: bool = True
     can_swap: bool = True
     can_withdraw: bool = True
-    not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
+    not_promised: list[str] = []
     has_sentinel: bool = (
         False  # The submitter created the sentinel (see commit/directory/paths.py). Older clients do not.
     )

@@ -265,10 +265,8 @@ class OutputSection(Section, frozen=True):
         about("how long an interrupted publication waits for a worker that can access the output", unit="ms", ge=0),
     ] = 3_600_000
     commit: Annotated[
-        Literal["auto", "manifest"],
-        about(
-            "commit protocol on object stores: the store's best, or leave files in place and list them in a manifest"
-        ),
+        str,
+        about("preferred committer: auto (the store's best), manifest (leave files in place), or a plugin's name"),
     ] = "auto"
     compression: Annotated[
         Literal["none", "gzip", "zstd"],

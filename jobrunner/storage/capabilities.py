@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from jobrunner.errors import CommitRefused
-from jobrunner.spec.plan_values import CommitKind
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.object_store import UNKNOWN_REQUEST, GenericStore, Kind, ObjectStore, Staged, create_or_read
 from jobrunner.storage.urls import scheme_of
@@ -21,28 +20,16 @@ _OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1"
 class StoreCapabilities(msgspec.Struct, frozen=True):
     """The capabilities of a store.
 
+    `kind`: how the store releases staged files, or "manifest" if it cannot do so safely.
     `create`: of several concurrent creates of one file, exactly one succeeds.
     `swap`: a file can be replaced or deleted conditionally on its version.
     `withdraw`: a staged file is released at most once, and never after it was withdrawn.
     """
 
-    kind: CommitKind
+    kind: Kind
     create: bool = True
     swap: bool = True
     withdraw: bool = True
-
-    def missing(self) -> list[str]:
-        """Return user-facing caveats for outputs on this store, or [] for a local file system."""
-        texts = []
-        if self.kind in ("multipart", "move"):
-            texts.append("part files appear one by one before _SUCCESS does: wait for it, or use jobrunner.open_output")
-        if self.kind == "manifest":
-            texts.append("files are not renamed to their part names: read the output with jobrunner.open_output")
-        if not self.create:
-            texts.append("the store ignores conditional requests: two clusters writing the same output can conflict")
-        if not self.swap:
-            texts.append("an output that exists cannot be replaced")
-        return texts
 
 
 def open_store(url: str) -> tuple[ObjectStore, str]:
@@ -61,14 +48,14 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
     return GenericStore(filesystem, scheme), path
 
 
-def probe(store: ObjectStore, path: str, *, as_manifest: bool = False) -> StoreCapabilities:
+def probe(store: ObjectStore, path: str) -> StoreCapabilities:
     """Probe a store using `path` and its siblings, which must be unused. Raises OSError if it is not writable."""
     create = _test_create(store, path)
     swap = create and _test_swap(store, path)
     store.delete(path)
     withdraw = store.can_withdraw and _test_release(store, path)
     create = create and _race_publishers(store, path, can_withdraw=withdraw)
-    kind: Kind = store.kind if withdraw and not as_manifest else "manifest"
+    kind: Kind = store.kind if withdraw else "manifest"
     return StoreCapabilities(kind, create, create and swap, withdraw)
 
 

@@ -46,7 +46,7 @@ from jobrunner.runtime.random_numbers import advance_generators, draw_seeds, gen
 from jobrunner.runtime.replay import LocalAttempts
 from jobrunner.spec.file_counts import too_many_bad_records
 from jobrunner.spec.params import unread_warnings
-from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.listing import Listing
 from jobrunner.testing.rollback import Checkpoint
@@ -148,7 +148,13 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         cuts = cuts_of_sample(job.first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
     files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
     plan = build_plan(
-        spec, Listing(files), _SETTINGS, code=blob_hash(b""), output_url=_URL, hash_version=HASH_VERSION, cuts=cuts
+        spec,
+        Listing(files),
+        _SETTINGS,
+        code=blob_hash(b""),
+        target=OutputTarget(_URL),
+        hash_version=HASH_VERSION,
+        cuts=cuts,
     )
     return msgspec.structs.replace(plan, seeds=draw_seeds())
 

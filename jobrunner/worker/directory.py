@@ -17,7 +17,6 @@ import json
 import logging
 import os
 import re
-import shutil
 import socket
 import uuid
 from collections.abc import Callable, Iterable
@@ -26,8 +25,8 @@ from pathlib import Path
 import msgspec
 
 from jobrunner import big_integers
-from jobrunner.commit.directory.paths import staging_paths
-from jobrunner.errors import CorruptData, SpecError
+from jobrunner.commit.registry import committer_named
+from jobrunner.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.ids import DirectoryId, Hash, JobId
 from jobrunner.own_directory import check_own_directory
@@ -37,7 +36,6 @@ from jobrunner.protocol.worker import Start
 from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.spec.settings import Settings
-from jobrunner.storage.urls import is_local
 from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
@@ -179,11 +177,11 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
     if start.kind in (TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE):
         with contextlib.suppress(OSError):
             block_path(Path(directory.below("blocks")), attempt, start.token).unlink(missing_ok=True)
-    # The agent loads no object store libraries, so output staged there is left to the job's cleanup.
-    if plan is not None and plan.find_stage(attempt.stage) is not None and is_local(plan.output.url):
-        staging = staging_paths(plan.output.url, attempt.job)
-        staged = staging.attempt(partition=plan.output_partition(attempt), attempt=attempt.attempt, token=start.token)
-        shutil.rmtree(staged, ignore_errors=True)
+    if plan is not None and plan.find_stage(attempt.stage) is not None:
+        with contextlib.suppress(OSError, JobrunnerError):
+            committer = committer_named(plan.output.commit)
+            if committer.discards_eagerly:
+                committer(plan).discard_attempt(plan.output_partition(attempt), attempt.attempt, start.token)
 
 
 def jobs_left(directory: Directory) -> set[JobId]:

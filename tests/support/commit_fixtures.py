@@ -8,21 +8,27 @@ from pathlib import Path
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk, PosixDisk
 from jobrunner.commit.directory.paths import BAD_RECORDS
+from jobrunner.commit.recovery import OutputLocation
+from jobrunner.commit.registry import committer_at
 from jobrunner.errors import StorageFailed
 from jobrunner.formats.text import Text
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import CommitKind, CommitPlan, IfExists, InputFile, OutputPlan
+from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 
 
 def make_plan(
-    number: int, url: str, if_exists: IfExists = "error", commit: CommitKind = "directory", **capabilities: bool
+    number: int, url: str, if_exists: IfExists = "error", commit: str = "directory", **capabilities: bool
 ) -> CommitPlan:
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
     output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
     return CommitPlan(job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], 3, 500)
+
+
+def open_location(url: str) -> OutputLocation:
+    return committer_at(url).open_location(url)
 
 
 def no_sleep(seconds: float) -> None:

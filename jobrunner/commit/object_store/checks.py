@@ -9,8 +9,11 @@ import glob
 import os
 import posixpath
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
+
+import msgspec
 
 from jobrunner.commit.directory.checks import refuse_foreign_files
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
@@ -22,40 +25,71 @@ from jobrunner.commit.object_store.publish import describe_lock_holder, find_loc
 from jobrunner.commit.object_store.staging import inspect_store_output
 from jobrunner.errors import SpecError
 from jobrunner.ids import job_id_from_number
-from jobrunner.spec.plan_values import IfExists
+from jobrunner.spec.plan_values import IfExists, OutputTarget
 from jobrunner.storage.capabilities import StoreCapabilities, open_store, probe
-from jobrunner.storage.hdfs import RENAME_SCHEMES, RenameResult, Tree, open_tree, probe_renames
+from jobrunner.storage.filesystem import is_file_server
+from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames
 from jobrunner.storage.object_store import ObjectStore
-from jobrunner.storage.urls import canonical_url, is_local, scheme_of, shown_url
+from jobrunner.storage.urls import canonical_url, is_local, shown_url
 
 _NO_JOB = job_id_from_number(0)
+_NO_REPLACE = "an output that exists cannot be replaced"
 
 
 def check_store_output(
     url: str, if_exists: IfExists, inputs: Iterable[str] = (), *, as_manifest: bool = False
-) -> tuple[str, StoreCapabilities]:
-    """Return the output's canonical URL and the store's capabilities. Raises SpecError if a job cannot write there.
+) -> OutputTarget:
+    """Validate an output on an object store, and probe the store. Raises SpecError if a job cannot write there.
 
     With `as_manifest`, files stay where the attempts wrote them, even if the store could release them.
     """
+    with _checking(url, inputs) as output:
+        store, path = open_store(output)
+        found = probe(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
+        _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists, can_swap=found.swap)
+    if as_manifest:
+        found = msgspec.structs.replace(found, kind="manifest")
+    return OutputTarget(output, found.kind, found.create, found.swap, found.withdraw, caveats(found))
+
+
+def caveats(store: StoreCapabilities) -> list[str]:
+    """Return user-facing descriptions of the guarantees that outputs on this store lack."""
+    if store.kind == "manifest":
+        texts = ["files are not renamed to their part names: read the output with jobrunner.open_output"]
+    else:
+        texts = ["part files appear one by one before _SUCCESS does: wait for it, or use jobrunner.open_output"]
+    if not store.create:
+        texts.append("the store ignores conditional requests: two clusters writing the same output can conflict")
+    if not store.swap:
+        texts.append(_NO_REPLACE)
+    return texts
+
+
+def check_tree_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> OutputTarget | None:
+    """Validate an output on HDFS. Return None if the server's renames are unreliable. Raises SpecError."""
+    with _checking(url, inputs) as output:
+        tree, path = open_tree(output)
+        result = _try_renames(tree, path)
+        if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
+            return None
+        refuses = result is RenameResult.OCCUPIED
+        _check_tree(tree, path, shown_url(output), if_exists, refuses=refuses)
+    return OutputTarget(output, "rename", can_swap=refuses, not_promised=[] if refuses else [_NO_REPLACE])
+
+
+@contextmanager
+def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
+    """Validate and yield the canonical URL. Convert storage errors in the body into SpecError."""
+    if is_file_server(url):
+        raise SpecError(f"output: found {shown_url(url)}, allowed: a path or a store; FTP and SFTP are only read")
     output = canonical_url(url)
     check_store_url(output)
     _check_inputs(output, inputs)
-    shown = shown_url(output)
     try:
-        if scheme_of(output) in RENAME_SCHEMES and not as_manifest:
-            tree, path = open_tree(output)
-            result = _try_renames(tree, path)
-            if result in (RenameResult.OCCUPIED, RenameResult.INSIDE):
-                refuses = result is RenameResult.OCCUPIED
-                _check_tree(tree, path, shown, if_exists, refuses=refuses)
-                return output, StoreCapabilities("rename", create=True, swap=refuses)
-        store, path = open_store(output)
-        capabilities = probe(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}", as_manifest=as_manifest)
-        _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists, can_swap=capabilities.swap)
+        yield output
     except OSError as error:
-        raise SpecError(f"output: cannot write to {shown}: {shown_url(error.strerror or str(error))}") from error
-    return output, capabilities
+        reason = shown_url(error.strerror or str(error))
+        raise SpecError(f"output: cannot write to {shown_url(output)}: {reason}") from error
 
 
 def _try_renames(tree: Tree, path: str) -> RenameResult:

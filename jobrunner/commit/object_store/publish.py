@@ -148,8 +148,12 @@ class StorePublisher:
     def __init__(self, paths: StorePaths, record: CommitRecord, store: ObjectStore) -> None:
         assert paths.job == record.job
         self._paths, self._record, self._store = paths, record, store
-        self._manifest = encode_manifest(make_manifest(record))
         self._is_manifest = store.kind == "manifest"
+
+        def path_of(winner: Winner, file: OutputFile) -> str:
+            return kept_path(record.job, winner, file.file, is_hidden=record.keeps_hidden)
+
+        self._manifest = encode_manifest(make_manifest(record, path_of if self._is_manifest else None))
 
     def publish(self) -> None:
         """Release the winners' files and write _SUCCESS.

@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from jobrunner.commit.committer import committer_for
+from jobrunner.commit.registry import committer_for
 from jobrunner.errors import Denied, DirectoryCopied, JobrunnerError, Refused, SessionEnded, Unavailable, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import AttemptId, JobId

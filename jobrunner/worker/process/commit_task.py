@@ -13,8 +13,8 @@ from contextlib import contextmanager
 
 import msgspec
 
-from jobrunner.commit.committer import committer_for
 from jobrunner.commit.directory.disk import DEFINITE
+from jobrunner.commit.registry import committer_for
 from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from jobrunner.formats.inputs import InputChanged, check_unchanged
 from jobrunner.planner.plan import JobPlan, path_of_file

@@ -9,14 +9,14 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner.commit.committer import ObjectStoreCommitter
-from jobrunner.commit.object_store.checks import check_store_output
-from jobrunner.commit.recovery import RecoveryOutcome, open_location
+from jobrunner.commit.object_store.checks import caveats, check_store_output
+from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.errors import CommitRefused, CorruptData, SpecError, StageGone
 from jobrunner.protocol.worker import Winners
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.storage.s3 import S3Store
-from tests.support.commit_fixtures import prepare, run_job
+from tests.support.commit_fixtures import open_location, prepare, run_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before
 from tests.support.stores.servers import KEY, SECRET, StoreServer
@@ -171,7 +171,7 @@ def test_unfinished_publication_of_lost_cluster_must_be_recovered_first(
     held.let_go.set()
     publisher.end()
     assert seen_by_readers(store, path) == expected(lost) and len(files(store, path)) == 3
-    assert check_store_output(f"s3://{path}", "replace")[1].swap
+    assert check_store_output(f"s3://{path}", "replace").can_swap
 
 
 def refuses_conditions(request: object) -> bool:
@@ -185,7 +185,7 @@ def test_server_that_rejects_conditions_is_detected_and_usable(slow: tuple[Objec
     proxy.refuses = refuses_conditions
     promises = probe(store, "test/refusing/probe")
     assert (promises.kind, promises.create, promises.swap, promises.withdraw) == ("multipart", False, False, True)
-    assert any("conditional" in text for text in promises.missing())
+    assert any("conditional" in text for text in caveats(promises))
     commit = make_commit(store, 1, path="test/refusing/out", if_exists="error", conditions=False)
     run_job(commit)
     assert seen_by_readers(store, "test/refusing/out") == expected(commit)

@@ -4,21 +4,26 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter, committer_for
+from jobrunner.commit.committer import DirectoryCommitter, OutputRequest
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
-from jobrunner.commit.object_store.checks import check_store_output
 from jobrunner.commit.reader import open_output, verify_output
-from jobrunner.commit.recovery import RecoveryOutcome, open_location
+from jobrunner.commit.recovery import RecoveryOutcome
+from jobrunner.commit.registry import choose_committer, committer_for
 from jobrunner.errors import CommitRefused, Refused, SpecError, StageGone
 from jobrunner.ids import job_id_from_number
+from jobrunner.spec.plan_values import IfExists, OutputTarget
 from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
 from jobrunner.storage.listing import list_inputs
-from tests.support.commit_fixtures import make_plan, no_sleep, prepare, run_attempt, run_job
+from tests.support.commit_fixtures import make_plan, no_sleep, open_location, prepare, run_attempt, run_job
 from tests.support.stores.hdfs_server import arrow_tree, webhdfs
 from tests.support.stores.trees import FakeTree, MovesInside
 
 KINDS = ["fake", "fake inside", "webhdfs", "httpfs", "arrow"]
 REFUSES = {"fake", "webhdfs"}
+
+
+def validate(url: str, if_exists: IfExists, preferred: str = "auto") -> OutputTarget:
+    return choose_committer(url, preferred).validate(OutputRequest(url, if_exists))
 
 
 @pytest.fixture(params=KINDS)
@@ -108,8 +113,9 @@ def commit_on(tree: Tree, kind: str, number: int) -> DirectoryCommitter:
 def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> None:
     """Uses only URLs, as the CLI does."""
     with webhdfs() as (host, tree):
-        url, promises = check_store_output(f"{host}/new/out/", "error")
-        assert (url, promises.kind, promises.swap, promises.missing()) == (f"{host}/new/out", "rename", True, [])
+        target = validate(f"{host}/new/out/", "error")
+        url = target.url
+        assert target == OutputTarget(f"{host}/new/out", "rename")
         assert list(tree.entries) == [""]
         plan = make_plan(1, url, commit="rename")
         commit = committer_for(plan)
@@ -118,7 +124,7 @@ def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> No
         assert len(list(open_output(url))) == 2 and verify_output(url).ok
         assert len(list_inputs([url]).files) == 2
         with pytest.raises(SpecError, match=r"exists .the output of"):
-            check_store_output(url, "error")
+            validate(url, "error")
         second = committer_for(make_plan(2, url, "replace", "rename"))
         winners = prepare(second, 3)  # type: ignore[arg-type]
         assert [(one.job, one.is_decided) for one in open_location(url).leftovers()] == [(job_id_from_number(2), False)]
@@ -144,8 +150,8 @@ def test_invalid_output_gives_one_line_error() -> None:
         tree.make("/r/empty")
         with tree.write("/r/full/mine.csv") as file:
             file.write(b"x")
-        promises = check_store_output(f"{host}/r/out", "error")[1]
-        assert promises.kind == "rename" and not promises.swap and len(promises.missing()) == 1
+        target = validate(f"{host}/r/out", "error")
+        assert target.commit == "rename" and not target.can_swap and len(target.not_promised) == 1
         for name, if_exists, words in (
             ("out", "replace", "moves into an existing directory"),
             ("empty", "error", "it must not exist"),
@@ -153,9 +159,9 @@ def test_invalid_output_gives_one_line_error() -> None:
             ("full/mine.csv/out", "error", "cannot write"),
         ):
             with pytest.raises(SpecError, match=words) as caught:
-                check_store_output(f"{host}/r/{name}", if_exists)  # type: ignore[arg-type]
+                validate(f"{host}/r/{name}", if_exists)  # type: ignore[arg-type]
             assert "\n" not in str(caught.value)
         assert tree.names("/r") == ["empty", "full"]
-        assert check_store_output(f"{host}/r/out", "error", as_manifest=True)[1].kind == "manifest"
+        assert validate(f"{host}/r/out", "error", "manifest").commit == "manifest"
     with pytest.raises(SpecError, match=r"cannot write to webhdfs://127\.0\.0\.1:1/r/out"):
-        check_store_output("webhdfs://127.0.0.1:1/r/out", "error")
+        validate("webhdfs://127.0.0.1:1/r/out", "error")

@@ -3,7 +3,7 @@
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.ids import JobId
-from jobrunner.spec.plan_values import CommitKind, IfExists
+from jobrunner.spec.plan_values import IfExists
 from jobrunner.storage.object_store import ObjectStore
 from tests.support.commit_fixtures import make_plan, no_sleep, text_of
 
@@ -16,7 +16,7 @@ def make_commit(
     *,
     if_exists: IfExists = "replace",
     path: str = OUTPUT,
-    commit: CommitKind | None = None,
+    commit: str | None = None,
     conditions: bool = True,
     can_withdraw: bool = True,
 ) -> ObjectStoreCommitter:

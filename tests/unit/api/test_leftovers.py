@@ -13,13 +13,13 @@ from jobrunner.cluster import run_directory
 from jobrunner.cluster.run_directory import delete_killed_run, hold, killed_runs, mark_kept, record_job
 from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.directory.staging import move_to_trash
-from jobrunner.commit.recovery import DirectoryOutput, open_location, recover
+from jobrunner.commit.recovery import DirectoryOutput, recover
 from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.host import this_host
 from jobrunner.ids import job_id_from_number
 from jobrunner.spec.settings import Settings
-from tests.support.commit_fixtures import beside, contents, make_commit, prepare, run_job
+from tests.support.commit_fixtures import beside, contents, make_commit, open_location, prepare, run_job
 
 KILLED, NEXT = job_id_from_number(2), job_id_from_number(3)
 

@@ -14,18 +14,26 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.commit.recovery import open_location
 from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import CommitKind, CommitPlan
+from jobrunner.spec.plan_values import CommitPlan
 from jobrunner.storage.object_store import Kind, Staged
 from tests.support.commit_disk import CommitDisk
-from tests.support.commit_fixtures import FaultyDisk, beside, contents, make_plan, no_sleep, prepare, run_job
+from tests.support.commit_fixtures import (
+    FaultyDisk,
+    beside,
+    contents,
+    make_plan,
+    no_sleep,
+    open_location,
+    prepare,
+    run_job,
+)
 from tests.support.stores.fakes import FakeStore
 from tests.support.stores.jobs import OUTPUT, expected, files, seen_by_readers
 
 
-def plan_of(number: int, url: str, commit: CommitKind = "directory") -> CommitPlan:
+def plan_of(number: int, url: str, commit: str = "directory") -> CommitPlan:
     plan = make_plan(number, url, "replace", commit)
     return msgspec.structs.replace(plan, output=msgspec.structs.replace(plan.output, has_sentinel=True))
 
@@ -34,7 +42,7 @@ def committer(output: Path | str, number: int, disk: Disk | None = None) -> Dire
     return DirectoryCommitter(plan_of(number, str(output)), disk=disk, sleep=no_sleep)
 
 
-def store_committer(store: FakeStore, number: int, kind: CommitKind | None = None) -> ObjectStoreCommitter:
+def store_committer(store: FakeStore, number: int, kind: str | None = None) -> ObjectStoreCommitter:
     return ObjectStoreCommitter(plan_of(number, f"s3://{OUTPUT}", kind or store.kind), store=store, sleep=no_sleep)
 
 

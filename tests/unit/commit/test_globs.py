@@ -15,7 +15,7 @@ from jobrunner.api.input_check import check_directories
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.paths import hidden_name, part_name
 from jobrunner.commit.reader import open_output
-from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, open_location, recover
+from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
 from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.formats.outputs import describe, writing
@@ -31,6 +31,7 @@ from tests.support.commit_fixtures import (
     contents,
     make_commit,
     make_plan,
+    open_location,
     prepare,
     run_attempt,
     run_job,

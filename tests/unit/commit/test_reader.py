@@ -13,7 +13,7 @@ from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.manifest import encode_record
 from jobrunner.commit.reader import open_output, verify_output
-from jobrunner.commit.recovery import RecoveryOutcome, open_location
+from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.arrow_ipc import Arrow
 from jobrunner.formats.csv import Csv
@@ -26,7 +26,7 @@ from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import OutputPlan
 from jobrunner.storage.urls import canonical_url, shown_url
 from tests.support.commit_fixtures import make_commit as make_directory_commit
-from tests.support.commit_fixtures import make_plan, prepare, run_job
+from tests.support.commit_fixtures import make_plan, open_location, prepare, run_job
 
 URL = "memory://reader/out"
 
@@ -96,7 +96,7 @@ def test_decided_store_output_is_recovered_without_masters(store: None) -> None:
     assert [(one.outcome, one.job) for one in place.recover()] == [(RecoveryOutcome.UNDECIDED, commit.paths.job)]
     from jobrunner.commit.manifest import record_of
 
-    commit.store.put(commit.paths.record, encode_record(record_of(commit._plan, winners)))
+    commit.store.put(commit.paths.record, encode_record(record_of(commit._plan, winners, keeps_hidden=True)))
     assert [left.is_decided for left in place.leftovers()] == [True]
     assert [one.outcome for one in place.recover()] == [RecoveryOutcome.PUBLISHED]
     assert len(list(open_output(URL))) == 2 and place.recover() == [] and place.leftovers() == []

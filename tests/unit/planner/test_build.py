@@ -14,7 +14,7 @@ from jobrunner.planner.plan import blob_hash, decode_plan
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import SplitRule, TaskKind
 from jobrunner.spec.job import job_spec
-from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
 from jobrunner.storage.listing import Listing
 
@@ -47,7 +47,7 @@ def built(
         listing,
         settings or Settings(input=InputSection(split_bytes=100)),
         code=code,
-        output_url="/data/out",
+        target=OutputTarget("/data/out"),
         hash_version=1,
         submitted_ms=5,
         user="u",

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner.commit.committer import ObjectStoreCommitter
+from jobrunner.commit.object_store.checks import caveats
 from jobrunner.commit.recovery import StoreOutput
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, Refused, StageGone
 from jobrunner.failpoints import NAMES, arm
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import CommitKind
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import Kind, Staged, to_os_error
 from tests.support.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint
@@ -154,7 +154,7 @@ class Zombie:
     """A publisher of job 2 that pauses before its n-th request until the test resumes it."""
 
     def __init__(
-        self, store: FakeStore, winners: Winners, index: int, meanwhile: object, commit: CommitKind | None = None
+        self, store: FakeStore, winners: Winners, index: int, meanwhile: object, commit: str | None = None
     ) -> None:
         self.error: BaseException | None = None
         self.is_done = True
@@ -301,7 +301,7 @@ def test_probe_detects_ignored_conditions(kind: Kind) -> None:
     assert (good.kind, good.create, good.swap) == (kind, True, True)
     weak = probe(WithoutConditions(kind), "test/probe")
     assert (weak.kind, weak.create, weak.swap) == (kind, False, False)
-    assert any("conditional" in text for text in weak.missing()) and len(weak.missing()) == 3
+    assert any("conditional" in text for text in caveats(weak)) and len(caveats(weak)) == 3
 
 
 def test_store_that_completes_upload_twice_falls_back_to_manifest() -> None:
@@ -358,7 +358,7 @@ def test_probe_detects_non_atomic_conditional_write() -> None:
 
     together = threading.Barrier(2, timeout=30)
     found = probe(Hasty(), "test/probe")
-    assert (found.create, found.swap) == (False, False) and any("conditional" in text for text in found.missing())
+    assert (found.create, found.swap) == (False, False) and any("conditional" in text for text in caveats(found))
 
 
 def test_probe_tolerates_conflict_with_incomplete_create() -> None:

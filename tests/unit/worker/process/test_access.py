@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from jobrunner import Job, Sum
 from jobrunner.api.submission import make_request, prepare
-from jobrunner.commit.committer import committer_for
+from jobrunner.commit.registry import committer_for
 from jobrunner.formats.inputs import changed
 from jobrunner.ids import AttemptId, Hash, StageName, Token
 from jobrunner.planner.build import plan_splits
