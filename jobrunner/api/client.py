@@ -7,12 +7,12 @@ from os import PathLike
 from pathlib import Path
 from shlex import quote
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Self, Unpack
 
 import msgspec
 
 from jobrunner.api.cluster_connection import Calls, ClusterConnection, default_token
-from jobrunner.api.definition import JobDefinition, Urls
+from jobrunner.api.definition import JobDefinition
 from jobrunner.api.handle import JobHandle
 from jobrunner.api.kv import Kv
 from jobrunner.api.locks import Lock, OnDoubt, make_lock_handle
@@ -47,6 +47,7 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
+from jobrunner.run_options import SubmitOptions, check_names, takes_options
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
 
@@ -137,48 +138,16 @@ class Client:
             self.connection.run(self.lock_sessions.close())
         self.connection.close()
 
-    def submit(
-        self,
-        job: JobDefinition,
-        *,
-        input: Urls = (),
-        output: str | PathLike[str],
-        reducers: int | None = None,
-        params: Mapping[str, object] | None = None,
-        if_exists: Literal["error", "replace"] = "error",
-        job_id: str | None = None,
-        name: str = "",
-        queue: str = "default",
-        priority: str = "normal",
-        slots_max: int | None = None,
-        user: str = "",
-    ) -> JobHandle:
-        """Validate, plan and submit a job, and return its handle. See Job.run for the shared arguments.
-
-        Once this returns, the job survives master crashes.
-
-        name: Name shown by `jobrunner jobs`, unless the Job has its own.
-        user: Submit on behalf of this user; the job counts against that user's share of the slots.
+    @takes_options(SubmitOptions)
+    def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
+        """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
 
         Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
         same output. After Unknown, resubmit with `job_id` set to the error's `job` field: submission is idempotent per
         job id.
         """
-        request = make_request(
-            job,
-            input=input,
-            output=output,
-            reducers=reducers,
-            params=params,
-            if_exists=if_exists,
-            job_id=job_id,
-            name=name,
-            queue=queue,
-            priority=priority,
-            slots_max=slots_max,
-            user=user,
-        )
-        return submit(self, job, request)
+        check_names(SubmitOptions, options)
+        return submit(self, job, make_request(job, **options))
 
     def job(self, job_id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.

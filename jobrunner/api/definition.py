@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal, InvalidOperation
 from os import PathLike
@@ -19,6 +19,7 @@ from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
+from jobrunner.run_options import Urls
 from jobrunner.words import WordCounter
 
 if TYPE_CHECKING:
@@ -72,8 +73,6 @@ def _bytes(memory: object) -> int:
 
 
 # --- job definitions -------------------------------------------------------------------------------------------------
-
-Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

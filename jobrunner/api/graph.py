@@ -20,13 +20,14 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.definition import Input, Step, Urls, reduce_node
+from jobrunner.api.definition import Input, Step, reduce_node
 from jobrunner.api.job import Job
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import output_format
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import forward
 from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.run_options import Urls
 from jobrunner.spec.job import StageNode
 
 

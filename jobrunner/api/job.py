@@ -1,15 +1,13 @@
 """Job: a job definition that can run itself."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from os import PathLike
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Unpack
 
-from jobrunner.api.definition import JobDefinition, Urls
+from jobrunner.api.definition import JobDefinition
+from jobrunner.run_options import RunOptions, takes_options
 
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobResult
-    from jobrunner.spec.settings import Settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,59 +44,18 @@ class Job(JobDefinition):
     Raises SpecError if an argument is invalid or the arguments are incompatible.
     """
 
-    def run(
-        self,
-        *,
-        input: Urls = (),
-        output: str | PathLike[str],
-        reducers: int | None = None,
-        params: Mapping[str, object] | None = None,
-        if_exists: Literal["error", "replace"] = "error",
-        job_id: str | None = None,
-        cluster: str | PathLike[str] | None = None,
-        masters: int = 3,
-        workers: int = 1,
-        slots: int | None = None,
-        queue: str = "default",
-        priority: str = "normal",
-        slots_max: int | None = None,
-        settings: "Settings | Mapping[str, object] | None" = None,
-    ) -> "JobResult":
+    @takes_options(RunOptions)
+    def run(self, **options: Unpack[RunOptions]) -> "JobResult":
         """Run the job to completion and return its result.
 
             job.run(input="books/", output="counts")                          # locally, with no setup
             job.run(input="books/", output="counts", cluster=".jobrunner")    # on a running cluster
 
-        input:     A file, glob, directory or URL, or a list of them. Omit it if the job has `inputs`.
-        output:    Output directory to create. It is complete once it contains _SUCCESS.
-        reducers:  Number of output parts. Defaults to one per slot.
-        params:    {"name": value}. Functions read the values, as strings, with `param("name")`.
-        if_exists: "error" rejects an existing output; "replace" replaces the output of an earlier job.
-        job_id:    Idempotency key. After Unknown, rerun with the same id to avoid a duplicate job.
-        cluster:   Directory of a running cluster. By default, a temporary local cluster is started for this job.
-        masters, workers, slots: Size of the temporary cluster. Each worker runs `slots` tasks concurrently; the default
-                   is the number of CPUs divided by `workers`.
-        queue:     Queue of the running cluster whose share of the slots the job uses.
-        priority:  "very-high", "high", "normal", "low" or "very-low", relative to your other jobs.
-        slots_max: Maximum number of slots the job may use at once. Unlimited by default.
-        settings:  {"section.key": value}; conf/local.toml lists all keys.
+        `input` is one location or a list, and `params` is a dict. The output is complete once it contains _SUCCESS.
 
         Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
-        Unavailable or Unknown if no master responded in time.
+        Unavailable or Unknown if no master responded in time. After Unknown, rerun with the same `job_id`.
         """
-        from jobrunner.api.run import RunOptions, run_job  # Workers import Job too, and do not need the client.
+        from jobrunner.api.run import run_job  # Workers import Job too, and do not need the client.
 
-        options = RunOptions(
-            masters=masters, workers=workers, slots=slots, cluster=cluster, settings=settings, queue=queue,
-            priority=priority, slots_max=slots_max,
-        )  # fmt: skip
-        return run_job(
-            self,
-            options,
-            input=input,
-            output=output,
-            reducers=reducers,
-            params=params,
-            if_exists=if_exists,
-            job_id=job_id,
-        )
+        return run_job(self, options)

@@ -7,22 +7,22 @@ the job is validated and planned. Ctrl-C kills the job before stopping the clust
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
-from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.api.client import Client
-from jobrunner.api.definition import JobDefinition, Urls
+from jobrunner.api.definition import JobDefinition
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus
-from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
+from jobrunner.protocol.values import ResourceRequest
+from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, check_names, resolve_options, select_options
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
 
@@ -38,22 +38,6 @@ _CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporar
 _NOTIFICATIONS_S, _POLL_S = 10.0, 0.05
 
 
-class RunOptions(msgspec.Struct, frozen=True):
-    """Cluster and scheduling options for a run.
-
-    `cluster` is the directory of a running cluster, or None to start an embedded cluster of the given size.
-    """
-
-    masters: int = 3
-    workers: int = 1
-    slots: int | None = None
-    cluster: str | PathLike[str] | None = None
-    settings: Settings | Mapping[str, object] | None = None
-    queue: str = DEFAULT_QUEUE
-    priority: str = Priority.NORMAL
-    slots_max: int | None = None
-
-
 class EmbeddedEnd(msgspec.Struct, frozen=True):
     """The outcome of a job on an embedded cluster."""
 
@@ -61,40 +45,28 @@ class EmbeddedEnd(msgspec.Struct, frozen=True):
     kept: Path | None  # The cluster's directory, which is kept if the job did not commit.
 
 
-def run_job(
-    job: JobDefinition,
-    options: RunOptions,
-    *,
-    input: Urls,
-    output: str | PathLike[str],
-    reducers: int | None,
-    params: Mapping[str, object] | None,
-    if_exists: Literal["error", "replace"],
-    job_id: str | None,
-) -> JobResult:
+def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     """Implement `Job.run`."""
-    if options.cluster is not None:
-        with Client.from_dir(options.cluster, settings=options.settings) as client:
-            return client.submit(
-                job, input=input, output=output, reducers=reducers, params=params, if_exists=if_exists, job_id=job_id,
-                queue=options.queue, priority=options.priority, slots_max=options.slots_max,
-            ).wait()  # fmt: skip
+    check_names(RunOptions, given)
+    launch = resolve_options(LaunchOptions, select_options(LaunchOptions, given))
+    options = select_options(SubmitOptions, given)
+    if launch["cluster"] is not None:
+        with Client.from_dir(launch["cluster"], settings=launch["settings"]) as client:
+            return client.submit(job, **options).wait()
     from jobrunner.api.notebook import notebook_progress
     from jobrunner.cluster.embedded import prefork_embedded
 
     launcher = prefork_embedded()
     try:
-        settings = resolve_settings(options.settings)
-        slots = check_counts(settings, masters=options.masters, workers=options.workers, slots=options.slots)
-        request = make_request(
-            job, input=input, output=output, reducers=reducers, params=params, if_exists=if_exists, job_id=job_id,
-            queue=options.queue, priority=options.priority, slots_max=options.slots_max,
-        )  # fmt: skip
+        settings = resolve_settings(launch["settings"])
+        request = make_request(job, **options)
     except BaseException:
         launcher.discard()
         raise
-    with launcher.start(settings, masters=options.masters, workers=options.workers, slots=slots) as cluster:
-        built = prepare_embedded(cluster, job, request, settings, workers=options.workers, slots=slots)
+    workers = launch["workers"]
+    slots = default_slots(settings, workers=workers, slots=launch["slots"])
+    with launcher.start(settings, masters=launch["masters"], workers=workers, slots=slots) as cluster:
+        built = prepare_embedded(cluster, job, request, settings, workers=workers, slots=slots)
         end = run_embedded(cluster, built, notebook_progress())
     return result_for_python(end.status, f"--dir {end.kept}")
 
@@ -110,16 +82,6 @@ def prepare_embedded(
     check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
     return built
-
-
-def check_counts(settings: Settings, *, masters: int, workers: int, slots: int | None) -> int:
-    """Validate the size of an embedded cluster and return the slots per worker. Raises SpecError."""
-    for key, count, most in (("masters", masters, 7), ("workers", workers, 64)):
-        if not 1 <= count <= most:
-            raise SpecError(f"{key}: found {count}, allowed: an integer from 1 to {most}")
-    if slots is not None and not 1 <= slots <= 1024:
-        raise SpecError(f"slots: found {slots}, allowed: an integer from 1 to 1024")
-    return default_slots(settings, workers=workers, slots=slots)
 
 
 def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:

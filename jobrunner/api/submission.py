@@ -16,16 +16,15 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import chain, islice
-from os import PathLike
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Protocol, Unpack, cast
 
 import msgspec
 
 from jobrunner.api.cluster_connection import ClusterConnection
-from jobrunner.api.definition import JobDefinition, Urls, read_resource_request
+from jobrunner.api.definition import JobDefinition, read_resource_request
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job
@@ -37,7 +36,7 @@ from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.host import is_loopback
-from jobrunner.ids import Hash, JobId, new_job_id, parse_job_id
+from jobrunner.ids import Hash, JobId, new_job_id
 from jobrunner.protocol.client import (
     SOURCES_MAX,
     BlobsHeld,
@@ -49,11 +48,12 @@ from jobrunner.protocol.client import (
     SubmitWithBlobs,
 )
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest, parse_priority
+from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
+from jobrunner.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
 from jobrunner.spec.settings import InputSection, Settings
-from jobrunner.storage.urls import canonical_url, plain_url, shown_url
+from jobrunner.storage.urls import canonical_url, shown_url
 from jobrunner.system import machine_bytes
 
 if TYPE_CHECKING:
@@ -68,7 +68,6 @@ HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A tes
 _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
 _SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
 _PLAN_BYTES_PER_FILE = 48  # An estimate, because the plan is built after the code bundle.
-_NAME_MAX = 200  # Maximum length of a user or queue name.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
 _SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
@@ -77,21 +76,21 @@ _machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a te
 
 
 class JobRequest(msgspec.Struct, frozen=True):
-    """The validated and normalized arguments of one job run."""
+    """One run of a job: its validated options, and the values that are derived from them."""
 
+    options: SubmitOptions  # Complete: an option that was not given has its default.
     input: tuple[tuple[str, ...], ...]  # URLs for each of the job's sources.
-    output: str
-    reducers: int | None  # None: one per cluster slot.
-    params: dict[str, str]
-    if_exists: str
     job_id: JobId
-    name: str
-    is_repeatable: bool  # The caller chose the job id, so the cluster may already have this job.
     command: str  # Displayed by `status`.
-    queue: str = DEFAULT_QUEUE
-    priority: Priority = Priority.NORMAL
-    slots_max: int = 0  # 0: unlimited.
-    user: str = ""  # Empty: the current user.
+
+    @property
+    def output(self) -> str:
+        return os.fspath(self.options["output"])
+
+    @property
+    def is_repeatable(self) -> bool:
+        """True if the caller chose the job id, so the cluster may already have this job."""
+        return self.options["job_id"] is not None
 
 
 class Destination(Protocol):
@@ -162,54 +161,20 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
 # --- 1. validate ------------------------------------------------------------------------------------------------------
 
 
-def make_request(
-    job: JobDefinition,
-    *,
-    input: Urls = (),
-    output: str | PathLike[str],
-    reducers: int | None = None,
-    params: Mapping[str, object] | None = None,
-    if_exists: Literal["error", "replace"] | str = "error",
-    job_id: str | None = None,
-    name: str = "",
-    command: str | None = None,
-    queue: str = DEFAULT_QUEUE,
-    priority: str = Priority.NORMAL,
-    slots_max: int | None = None,
-    user: str = "",
-) -> JobRequest:
-    """Validate the arguments of a run, generating a job id if none is given. Raises SpecError.
+def make_request(job: JobDefinition, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
+    """Validate the options of a run, generating a job id if none is given. Raises SpecError.
 
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
     refuse_during_import()
     if not isinstance(job, JobDefinition):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
-    if not isinstance(params, Mapping | None):
-        raise SpecError(f"params: found {params!r}, allowed: names with values, as a dict")
-    urls = _sources(job, _urls(input))
-    for key, text in (("queue", queue), ("user", user)):
-        if not isinstance(text, str) or len(text) > _NAME_MAX or not text.isprintable():
-            raise SpecError(f"{key}: found {text!r}, allowed: up to {_NAME_MAX} printable characters")
-    if slots_max is not None and (not isinstance(slots_max, int) or slots_max < 1):
-        raise SpecError(f"slots_max: found {slots_max!r}, allowed: an integer, at least 1")
-    texts = {str(key): str(value) for key, value in (params or {}).items() if value is not None}
-    _refuse_non_utf8("input", chain.from_iterable(urls))
-    _refuse_non_utf8("params", texts.values())
+    options = resolve_options(SubmitOptions, given)
     return JobRequest(
-        input=urls,
-        output=_url("output", output),
-        reducers=reducers,
-        params=texts,
-        if_exists=if_exists,
-        job_id=_job_id(job_id),
-        name=job.name or name or _function_name(job.first.map),
-        is_repeatable=job_id is not None,
+        options,
+        input=_sources(job, cast(tuple[str, ...], options["input"])),
+        job_id=JobId(options["job_id"] or new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))),
         command=program_command(sys.argv) if command is None else command,
-        queue=queue or DEFAULT_QUEUE,
-        priority=parse_priority(priority),
-        slots_max=slots_max or 0,
-        user=user,
     )
 
 
@@ -220,18 +185,18 @@ def validate(job: JobDefinition, request: JobRequest, settings: Settings) -> "Jo
     """
     from jobrunner.spec.job import InputSpec, job_spec
 
-    stages = job.stages
-    reducers = request.reducers if request.reducers is not None else int(any(stage.is_reduce for stage in stages))
+    stages, options = job.stages, request.options
+    reducers = options["reducers"] if options["reducers"] is not None else int(any(one.is_reduce for one in stages))
     first, *more = zip(request.input, (input_format(source.format) for source in job.sources), strict=False)
     return job_spec(
         {
             "job": request.job_id,
-            "name": request.name,
+            "name": job.name or options["name"] or _function_name(job.first.map),
             "inputs": first[0],
             "output": request.output,
             "reducers": reducers,
-            "if_exists": request.if_exists,
-            "params": request.params,
+            "if_exists": options["if_exists"],
+            "params": options["params"] or {},
             "stages": stages,
             "input_format": first[1],
             "more_inputs": tuple(InputSpec(*one) for one in more),
@@ -261,45 +226,11 @@ def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...]
     if not urls:
         if not job.inputs:
             raise SpecError("input: found none, allowed: at least one file, glob, directory or URL")
-        return tuple(_urls(source.urls) for source in job.sources)
+        return tuple(parse_urls("input", source.urls) for source in job.sources)
     if not job.has_uniform_inputs:
         reason = "because the job's own inputs have several formats or map functions"
         raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
     return (urls,)
-
-
-def _urls(input: Urls) -> tuple[str, ...]:
-    if isinstance(input, (str, PathLike)):
-        return (_url("input", input),)
-    if isinstance(input, bytes) or not isinstance(input, Iterable):
-        raise SpecError(f"input: found {input!r}, allowed: a path or URL, or several")
-    return tuple(_url("input", url) for url in input)
-
-
-def _url(key: str, value: object) -> str:
-    url = os.fspath(value) if isinstance(value, (str, PathLike)) else value
-    if not isinstance(url, str) or "\0" in url:
-        raise SpecError(f"{key}: found {value!r}, allowed: a path or URL")
-    return plain_url(url, key)
-
-
-def _refuse_non_utf8(key: str, texts: Iterable[str]) -> None:
-    """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
-    bad = [text for text in texts if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
-    if bad:
-        more = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
-        raise SpecError(f"{key}: found {bad[0]!r}{more}, allowed: names and text in UTF-8")
-
-
-def _job_id(text: str | None) -> JobId:
-    if text is not None and not isinstance(text, str):
-        raise SpecError(f"job id: found {text!r}, allowed: text, j-... or a uuid")
-    if text is None:
-        return new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))
-    try:
-        return parse_job_id(text)
-    except ValueError as error:
-        raise SpecError(f"job id: {error}") from error
 
 
 def _function_name(function: object) -> str:
@@ -320,7 +251,7 @@ def _list_input(spec: "JobSpec", settings: Settings) -> "Listing":
     for index, source in enumerate(spec.sources):
         if not isinstance(source.format, FileInputFormat):
             files += list_splits(source.format, source.urls, index, _read_context(settings))
-    _refuse_non_utf8("input", [file.url for file in files])
+    check_utf8("input", [file.url for file in files])
     return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
 
 
@@ -384,7 +315,7 @@ def _plan(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
         )
     code = pack_job(job, bytes_max=settings.limits.job_bytes_max, plan_bytes=_PLAN_BYTES_PER_FILE * len(listing.files))
-    if spec.has_reduce and request.reducers is None:
+    if spec.has_reduce and request.options["reducers"] is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = any(stage.has_builtin_reducer for stage in spec.stages)
     has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # No partition gets split.
@@ -397,10 +328,10 @@ def _plan(
         target=output,
         hash_version=HASH_VERSION,
         submitted_ms=time.time_ns() // 1_000_000,
-        user=request.user or _user(),
+        user=request.options["user"] or _user(),
         slots=slots() if foldable and not has_one_map else 0,
         uncut=unsplittable,
-        shown_params=mask_params(request.params),
+        shown_params=mask_params(spec.params),
         command=request.command,
         shown_sources=_shown_sources(spec),
         brings_files=bool(job.files or job.archives or job.requirements or job.reuse_processes),
@@ -410,7 +341,7 @@ def _plan(
         logger.warning("output %s: %s", shown_url(output.url), "; ".join(built.submit.not_promised))
     if settings.input.locality and not one_host:
         built = _with_locations(built, settings)
-    return _with_sharing(built, request, needs)
+    return _with_sharing(built, request.options, needs)
 
 
 def _with_memory(job: JobDefinition, settings: Settings) -> tuple[Settings, ResourceRequest]:
@@ -471,10 +402,14 @@ def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)
 
 
-def _with_sharing(built: "BuiltJob", request: JobRequest, needs: ResourceRequest) -> "BuiltJob":
+def _with_sharing(built: "BuiltJob", options: SubmitOptions, needs: ResourceRequest) -> "BuiltJob":
     """Return the job with its scheduling parameters set."""
     submit = msgspec.structs.replace(
-        built.submit, queue=request.queue, priority=request.priority, slots_max=request.slots_max, needs=needs
+        built.submit,
+        queue=options["queue"] or DEFAULT_QUEUE,
+        priority=Priority(options["priority"]),
+        slots_max=options["slots_max"] or 0,
+        needs=needs,
     )
     return msgspec.structs.replace(built, submit=submit)
 

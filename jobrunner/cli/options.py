@@ -1,64 +1,19 @@
 """Options and arguments shared by several commands."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 import typer
 
 from jobrunner.cli.connect import ClusterOptions
-from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
+from jobrunner.errors import SpecError
+from jobrunner.run_options import Option, declared, flag_of, is_required
 
-TargetArg = Annotated[
-    str,
-    typer.Argument(
-        metavar="TARGET",
-        help="Job to run: path/to/file.py, path/to/file.py:NAME or package.module:NAME. NAME defaults to `job`.",
-        show_default=False,
-    ),
-]
-InputsArg = Annotated[
-    list[str] | None,
-    typer.Argument(metavar="INPUT", help="Input files, directories, quoted globs or URLs.", show_default=False),
-]
-InputOpt = Annotated[
-    list[str] | None, typer.Option("--input", metavar="URL", help="Additional input. Repeatable.", show_default=False)
-]
-OutputOpt = Annotated[str, typer.Option("--output", metavar="URL", help="Output directory to create.")]
-OutputOrNoneOpt = Annotated[
-    str | None,
-    typer.Option("--output", metavar="URL", help="Output directory to create.  [default: print the result]"),
-]
-ReducersOpt = Annotated[
-    int | None, typer.Option("--reducers", metavar="N", help="Number of output files.  [default: one per slot]")
-]
-ParamOpt = Annotated[
-    list[str] | None,
-    typer.Option("--param", metavar="K=V", help="Job parameter, read with param(K). Repeatable."),
-]
-FileOpt = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--file", metavar="PATH", help="File to ship with the job, opened by name. PATH#NAME renames it. Repeatable."
-    ),
-]
-ArchiveOpt = Annotated[
-    list[str] | None,
-    typer.Option("--archive", metavar="PATH", help="Archive to ship and unpack into a directory of the same name."),
-]
-RequirementsOpt = Annotated[
-    str | None,
-    typer.Option("--requirements", metavar="FILE", help="Requirements file to install on the workers."),
-]
-IfExistsOpt = Annotated[
-    str, typer.Option("--if-exists", metavar="error|replace", help="Action to take if the output already exists.")
-]
-JobIdOpt = Annotated[
-    str | None,
-    typer.Option("--job-id", metavar="UUID", help="Job id to use. Resubmitting with the same id is idempotent."),
-]
+Command = Callable[..., None]
+
 SlotsOpt = Annotated[
     int | None,
     typer.Option("--slots", metavar="N", help="Concurrent tasks per worker.  [default: CPUs / workers]"),
@@ -92,21 +47,12 @@ JobArg = Annotated[
 ]
 
 
-class SharingOptions(msgspec.Struct, frozen=True):
-    """Options that determine a job's share of the slots."""
+class JobArguments(msgspec.Struct, frozen=True):
+    """The arguments of `run` and `submit` that describe a job."""
 
-    queue: str
-    priority: str
-    slots_max: int | None
-    user: str
-
-
-class ResourceOptions(msgspec.Struct, frozen=True):
-    """The per-task resource request. None keeps the value from the job file."""
-
-    cpus: float | None
-    memory: str | None
-    gpus: int | None
+    target: str
+    options: dict[str, Any]  # The run options that were given, not yet validated.
+    overrides: dict[str, Any]  # The fields of Job that were given.
 
 
 def _cluster_options(
@@ -119,68 +65,129 @@ def _cluster_options(
     return ClusterOptions(cluster, directory, token_file, reach_timeout)
 
 
-def _sharing_options(
+def _job_positionals(
     *,
-    queue: Annotated[str, typer.Option("--queue", metavar="NAME", help="Queue to submit the job to.")] = DEFAULT_QUEUE,
-    priority: Annotated[
+    target: Annotated[
         str,
-        typer.Option(
-            "--priority",
-            metavar="LEVEL",
-            help="Priority among your jobs in the queue: very-high, high, normal, low or very-low.",
+        typer.Argument(
+            metavar="TARGET",
+            help="Job to run: path/to/file.py, path/to/file.py:NAME or package.module:NAME. NAME defaults to `job`.",
+            show_default=False,
         ),
-    ] = Priority.NORMAL.value,
-    slots_max: Annotated[
-        int | None,
-        typer.Option("--slots-max", metavar="N", help="Maximum slots used at once.  [default: no limit]"),
+    ],
+    inputs: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="INPUT", help="Input files, directories, quoted globs or URLs.", show_default=False),
     ] = None,
-    user: Annotated[
-        str, typer.Option("--user", metavar="NAME", help="Submit on behalf of another user, using their share.")
-    ] = "",
-) -> SharingOptions:
-    return SharingOptions(queue, priority, slots_max, user)
+) -> None:
+    """The positional arguments of `run` and `submit`."""
 
 
-def _resource_options(
+def _job_overrides(
     *,
+    files: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--file",
+            metavar="PATH",
+            help="File to ship with the job, opened by name. PATH#NAME renames it. Repeatable.",
+        ),
+    ] = None,
+    archives: Annotated[
+        list[str] | None,
+        typer.Option("--archive", metavar="PATH", help="Archive to ship and unpack into a directory of the same name."),
+    ] = None,
+    requirements: Annotated[
+        str | None, typer.Option("--requirements", metavar="FILE", help="Requirements file to install on the workers.")
+    ] = None,
     cpus: Annotated[
-        float | None,
-        typer.Option("--cpus", metavar="N", help="CPUs per task.  [default: one slot's share]"),
+        float | None, typer.Option("--cpus", metavar="N", help="CPUs per task.  [default: one slot's share]")
     ] = None,
     memory: Annotated[
         str | None,
         typer.Option("--memory", metavar="SIZE", help="Memory per task, such as 4GiB.  [default: one slot's share]"),
     ] = None,
     gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
-) -> ResourceOptions:
-    return ResourceOptions(cpus, memory, gpus)
+) -> None:
+    """The options that override the Job fields of the same names. A list extends the job's own."""
 
 
-def takes_cluster(command: Callable[..., None]) -> Callable[..., None]:
+def takes_cluster(command: Command) -> Command:
     """Add the options that identify a cluster, passed to the command as `where`."""
-    return _add_options(command, "where", _cluster_options)
+    return _add_options(command, "where", _cluster_options, after=_parameters(_cluster_options))
 
 
-def takes_sharing(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the slot-sharing options, passed to the command as `sharing`."""
-    return _add_options(command, "sharing", _sharing_options)
+def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
+    """Add the job's target and the run options of `group`, passed to the command as `arguments` (JobArguments).
+
+    `optional` names required options that this command does not require, each with a description of its default.
+    """
+    options = {name: option for name, option in declared(group).items() if option.kind.json_type is not None}
+    overrides = _parameters(_job_overrides)
+    parameters = [
+        _run_option(
+            name, option, optional.get(name, option.default_text), is_required(group, name) and name not in optional
+        )
+        for name, option in options.items()
+    ]
+
+    def make(*, target: str, inputs: list[str] | None, **values: Any) -> JobArguments:
+        values["input"] = [*(inputs or ()), *(values["input"] or ())]
+        given = {name: value for name, value in values.items() if value not in (None, [])}
+        return JobArguments(
+            target,
+            options={name: _option_value(name, options[name], given[name]) for name in options if name in given},
+            overrides={one.name: given[one.name] for one in overrides if one.name in given},
+        )
+
+    before = [*_parameters(_job_positionals), *parameters, *overrides]
+    return lambda command: _add_options(command, "arguments", make, before=before)
 
 
-def takes_resource_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the per-task resource options, passed to the command as `resources`."""
-    return _add_options(command, "resources", _resource_options)
+def _run_option(name: str, option: Option, default_text: str, required: bool) -> inspect.Parameter:
+    """Return the Typer parameter for a run option. Its value is None if the option is not given."""
+    json_type = option.kind.json_type
+    plain = get_args(json_type)[0] if get_origin(json_type) is Annotated else json_type
+    is_repeatable = get_origin(plain) in (tuple, dict)
+    value_type: Any = list[str] if is_repeatable else plain if plain in (bool, int, float) else str
+    text = option.help + (" Repeatable." if is_repeatable else "")
+    text += f"  [default: {default_text}]" if default_text else ""
+    info = typer.Option(flag_of(name, option), metavar=option.kind.metavar or None, help=text, show_default=False)
+    default = inspect.Parameter.empty if required else None
+    return inspect.Parameter(
+        name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type | None, info]
+    )
 
 
-def _add_options(command: Callable[..., None], name: str, make: Callable[..., object]) -> Callable[..., None]:
-    """Add the parameters of `make` as options, and pass its result to the command as `name`."""
-    added = _parameters(make)
+def _option_value(name: str, option: Option, value: Any) -> object:
+    """Convert the repeated NAME=VALUE arguments of a dict option. Other values need no conversion."""
+    if get_origin(option.kind.json_type) is not dict:
+        return value
+    pairs = {}
+    for text in value:
+        key, equals, rest = text.partition("=")
+        if not equals or not key:
+            raise SpecError(f"{flag_of(name, option)}: found {text!r}, allowed: NAME=VALUE")
+        pairs[key] = rest
+    return pairs
+
+
+def _add_options(
+    command: Command,
+    name: str,
+    make: Callable[..., object],
+    *,
+    before: Sequence[inspect.Parameter] = (),
+    after: Sequence[inspect.Parameter] = (),
+) -> Command:
+    """Add parameters before and after the command's own. The command gets `make(**their values)` as `name`."""
 
     def with_options(**given: Any) -> None:
-        value = make(**{one.name: given.pop(one.name) for one in added})
+        value = make(**{one.name: given.pop(one.name) for one in (*before, *after)})
         command(**{name: value}, **given)
 
     # Typer reads the options from the signature.
-    shown = [one for one in _parameters(command) if one.name != name] + added
+    shown = [*before, *(one for one in _parameters(command) if one.name != name), *after]
     keyword = inspect.Parameter.KEYWORD_ONLY
     with_options.__signature__ = inspect.Signature([one.replace(kind=keyword) for one in shown])  # type: ignore[attr-defined]
     with_options.__annotations__ = {one.name: one.annotation for one in shown}

@@ -9,42 +9,28 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 
 from jobrunner.cli.connect import ClusterOptions, open_client, settings_of
 from jobrunner.cli.options import (
-    ArchiveOpt,
     ClusterOpt,
     ConfigOpt,
-    FileOpt,
-    IfExistsOpt,
-    InputOpt,
-    InputsArg,
     JobArg,
-    JobIdOpt,
+    JobArguments,
     JsonOpt,
-    OutputOpt,
-    OutputOrNoneOpt,
-    ParamOpt,
     ReachOpt,
-    ReducersOpt,
-    RequirementsOpt,
-    ResourceOptions,
     SetOpt,
-    SharingOptions,
-    SlotsOpt,
-    TargetArg,
     TokenFileOpt,
     takes_cluster,
-    takes_resource_options,
-    takes_sharing,
+    takes_job,
 )
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
+from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, resolve_options, select_options
 
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobHandle
@@ -56,46 +42,9 @@ if TYPE_CHECKING:
     from jobrunner.protocol.client import JobStatus
 
 
-class JobArguments(msgspec.Struct, frozen=True):
-    """The arguments of `run` and `submit` that describe a job."""
-
-    target: str
-    inputs: list[str]
-    output: str
-    reducers: int | None
-    params: list[str]
-    if_exists: str
-    job_id: str | None
-    files: list[str]
-    archives: list[str]
-    requirements: str | None
-    sharing: SharingOptions
-    resources: ResourceOptions
-
-
-@takes_sharing
-@takes_resource_options
+@takes_job(RunOptions, output="print the result")
 def run(
-    sharing: SharingOptions,
-    resources: ResourceOptions,
-    target: TargetArg,
-    inputs: InputsArg = None,
-    output: OutputOrNoneOpt = None,
-    more_inputs: InputOpt = None,
-    reducers: ReducersOpt = None,
-    params: ParamOpt = None,
-    files: FileOpt = None,
-    archives: ArchiveOpt = None,
-    requirements: RequirementsOpt = None,
-    if_exists: IfExistsOpt = "error",
-    job_id: JobIdOpt = None,
-    masters: Annotated[
-        int | None, typer.Option("--masters", metavar="N", help="Masters to start for this job.  [default: 3]")
-    ] = None,
-    workers: Annotated[
-        int | None, typer.Option("--workers", metavar="N", help="Workers to start for this job.  [default: 1]")
-    ] = None,
-    slots: SlotsOpt = None,
+    arguments: JobArguments,
     cluster: ClusterOpt = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", metavar="DIR", help="Run on the cluster in this directory.")
@@ -123,47 +72,30 @@ def run(
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
-    inputs = [*(inputs or ()), *(more_inputs or ())]
-    rest = files or [], archives or [], requirements, sharing, resources
-    arguments = JobArguments(target, inputs, output or "", reducers, params or [], if_exists, job_id, *rest)
     where, sets = ClusterOptions(cluster, directory, token_file, reach_timeout), sets or []
     has_cluster = bool(cluster or directory or os.environ.get("JOBRUNNER_CLUSTER"))
-    if output is None:
+    launch, prints = select_options(LaunchOptions, arguments.options), "output" not in arguments.options
+    if prints:
         _check_prints(as_json=as_json, has_cluster=has_cluster or ray or bool(ray_address))
     if ray or ray_address:
         if cluster or directory:
             raise SpecError("--ray: given with --cluster or --dir, allowed: one of them")
-        counts, address = (masters, workers, slots), ray_address or ""
-        _run_on_ray(arguments, where, address, counts, config=config, sets=sets, as_json=as_json)
+        _run_on_ray(arguments, where, ray_address or "", launch, config=config, sets=sets, as_json=as_json)
     elif has_cluster:
-        if masters is not None or workers is not None or slots is not None:
+        if launch:
             raise SpecError("--masters, --workers, --slots: given with a running cluster, allowed: only without one")
         _run_on_cluster(arguments, where, config=config, sets=sets, as_json=as_json)
     else:
-        size = _Size(masters=3 if masters is None else masters, workers=1 if workers is None else workers, slots=slots)
-        with temporary_output() if output is None else nullcontext(output) as url:
-            arguments = msgspec.structs.replace(arguments, output=url)
-            _run_embedded(arguments, where, size, config=config, sets=sets, as_json=as_json, prints=output is None)
+        with temporary_output() if prints else nullcontext(arguments.options["output"]) as url:
+            arguments = msgspec.structs.replace(arguments, options=arguments.options | {"output": url})
+            _run_embedded(arguments, where, launch, config=config, sets=sets, as_json=as_json, prints=prints)
 
 
 @takes_cluster
-@takes_sharing
-@takes_resource_options
+@takes_job(SubmitOptions)
 def submit(
     where: ClusterOptions,
-    sharing: SharingOptions,
-    resources: ResourceOptions,
-    target: TargetArg,
-    output: OutputOpt,
-    inputs: InputsArg = None,
-    more_inputs: InputOpt = None,
-    reducers: ReducersOpt = None,
-    params: ParamOpt = None,
-    files: FileOpt = None,
-    archives: ArchiveOpt = None,
-    requirements: RequirementsOpt = None,
-    if_exists: IfExistsOpt = "error",
-    job_id: JobIdOpt = None,
+    arguments: JobArguments,
     config: ConfigOpt = None,
     sets: SetOpt = None,
     # Set by a worker that submits a REST job: its local path may not be the storage that the caller meant.
@@ -180,12 +112,10 @@ def submit(
       jobrunner submit wordcount.py books/ --output counts --job-id $(uuidgen)
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
-    inputs = [*(inputs or ()), *(more_inputs or ())]
-    rest = files or [], archives or [], requirements, sharing, resources
-    arguments = JobArguments(target, inputs, output, reducers, params or [], if_exists, job_id, *rest)
     from jobrunner.api import submission
 
     with open_client(where, config=config, sets=sets or []) as client:
+        output = arguments.options["output"]
         if require_shared_output and not client.is_shared(output):
             raise SpecError(f"output: the workers see different storage at {output}; run `jobrunner doctor` on it")
         job, request = _load(arguments)
@@ -237,18 +167,10 @@ def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
         raise SpecError(f"--output: found none, allowed {when}: the URL of a directory to create")
 
 
-class _Size(msgspec.Struct, frozen=True):
-    """The size of an embedded cluster."""
-
-    masters: int
-    workers: int
-    slots: int | None
-
-
 def _run_embedded(
     arguments: JobArguments,
     where: ClusterOptions,
-    size: _Size,
+    launch: LaunchOptions,
     *,
     config: Path | None,
     sets: list[str],
@@ -258,21 +180,23 @@ def _run_embedded(
     """Run the job on an embedded cluster. If `prints` is true, print the result instead of its path."""
     from jobrunner.cluster.embedded import prefork_embedded
 
+    launch = resolve_options(LaunchOptions, launch)
     launcher = prefork_embedded()  # Fork first: it is unsafe once there is user code, a loop or threads.
     try:
-        from jobrunner.api.run import check_counts, prepare_embedded
+        from jobrunner.api.run import prepare_embedded
+        from jobrunner.host import default_slots
 
         settings = settings_of(where, config=config, sets=sets)
-        slots = check_counts(settings, masters=size.masters, workers=size.workers, slots=size.slots)
+        slots = default_slots(settings, workers=launch["workers"], slots=launch["slots"])
     except BaseException:
         launcher.discard()
         raise
     with (
         _signals_as_interrupts(),
-        launcher.start(settings, masters=size.masters, workers=size.workers, slots=slots) as cluster,
+        launcher.start(settings, masters=launch["masters"], workers=launch["workers"], slots=slots) as cluster,
     ):
         job, request = _load(arguments)  # The user's imports may be slow, so overlap them with master startup.
-        built = prepare_embedded(cluster, job, request, settings, workers=size.workers, slots=slots)
+        built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)
         end = _run_built(cluster, built, output="stdout" if prints else "")
     _conclude(end.status, as_json=as_json, kept=end.kept, file_format=built.plan.output.format, prints=prints)
 
@@ -281,23 +205,25 @@ def _run_on_ray(
     arguments: JobArguments,
     where: ClusterOptions,
     address: str,
-    counts: tuple[int | None, int | None, int | None],
+    launch: LaunchOptions,
     *,
     config: Path | None,
     sets: list[str],
     as_json: bool,
 ) -> None:
-    """Run the job on a job cluster on Ray. `counts` is (masters, workers, slots), with None for the default."""
+    """Run the job on a job cluster on Ray. The settings provide the sizes that `launch` does not."""
     from jobrunner.api.leftovers import clean_up_leftovers
-    from jobrunner.api.run import check_counts
     from jobrunner.api.submission import prepare
     from jobrunner.cluster.ray.launch import RayLauncher
 
     settings = settings_of(where, config=config, sets=sets)
-    masters = settings.cluster.masters if counts[0] is None else counts[0]
-    workers = settings.cluster.workers if counts[1] is None else counts[1]
-    slots = settings.worker.slots or 1 if counts[2] is None else counts[2]
-    check_counts(settings, masters=masters, workers=workers, slots=slots)
+    size = {
+        "masters": settings.cluster.masters,
+        "workers": settings.cluster.workers,
+        "slots": settings.worker.slots or None,
+    }
+    launch = resolve_options(LaunchOptions, {**size, **launch})
+    masters, workers, slots = launch["masters"], launch["workers"], launch["slots"] or 1
     job, request = _load(arguments)
     clean_up_leftovers(request.output, request.job_id, settings)
     built = prepare(job, request, settings, slots=lambda: slots * workers)
@@ -354,54 +280,21 @@ def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
     from jobrunner.api.submission import make_request
     from jobrunner.cli.target import load_target
 
-    params = _params(arguments.params)
     target = load_target(arguments.target)
-    job = _with_resources(_with_files(target.job, arguments), arguments.resources)
-    request = make_request(
-        job,
-        input=arguments.inputs,
-        output=arguments.output,
-        reducers=arguments.reducers,
-        params=params,
-        if_exists=arguments.if_exists,
-        job_id=arguments.job_id,
-        name=target.name,
-        command=mask_command(["jobrunner", *sys.argv[1:]]),
-        **msgspec.structs.asdict(arguments.sharing),
-    )
-    return job, request
+    job = _with_overrides(target.job, arguments.overrides)
+    options = select_options(SubmitOptions, {"name": target.name} | arguments.options)
+    return job, make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)
 
 
-def _with_files(job: "Job", arguments: JobArguments) -> "Job":
-    if not (arguments.files or arguments.archives or arguments.requirements):
+def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
+    if not overrides:
         return job
     from dataclasses import replace
 
-    return replace(
-        job,
-        files=[*job.files, *arguments.files],
-        archives=[*job.archives, *arguments.archives],
-        requirements=arguments.requirements or job.requirements,
-    )
-
-
-def _with_resources(job: "Job", resources: ResourceOptions) -> "Job":
-    given = {name: value for name, value in msgspec.structs.asdict(resources).items() if value is not None}
-    if not given:
-        return job
-    from dataclasses import replace
-
-    return replace(job, **given)
-
-
-def _params(texts: list[str]) -> dict[str, str]:
-    params = {}
-    for text in texts:
-        key, equals, value = text.partition("=")
-        if not equals or not key:
-            raise SpecError(f"--param: found {text!r}, allowed: NAME=VALUE")
-        params[key] = value
-    return params
+    extended: dict[str, Any] = {
+        name: [*getattr(job, name), *value] for name, value in overrides.items() if isinstance(value, list)
+    }
+    return replace(job, **overrides | extended)
 
 
 def _follow(

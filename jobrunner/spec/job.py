@@ -14,7 +14,6 @@ from jobrunner.ids import JobId, parse_job_id
 from jobrunner.spec.plan_values import PlannedFormat
 from jobrunner.spec.setting_keys import nearest, shown_value
 
-PARAMS_MAX = 1_000
 REDUCERS_MAX = 1_000_000
 
 _ALLOWED = {
@@ -24,7 +23,7 @@ _ALLOWED = {
     "output": "a path or URL of a directory",
     "reducers": f"an integer from 1 to {REDUCERS_MAX} (with a reduce; a map-only job has none)",
     "if_exists": "error or replace",
-    "params": f"at most {PARAMS_MAX} pairs NAME=VALUE, a name being letters, digits, _ and -",
+    "params": "names and values as strings",
     "input_errors": "replace, strict or surrogateescape",
     "on_error": "fail, skip or keep",
     "stages": "at least one",
@@ -65,7 +64,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     output: Annotated[str, Meta(min_length=1)]
     reducers: Annotated[int, Meta(ge=0, le=REDUCERS_MAX)]  # For each step with a reduce; 0 if no step has one.
     if_exists: Literal["error", "replace"] = "error"
-    params: Annotated[dict[Annotated[str, Meta(pattern=r"^[\w-]+\Z")], str], Meta(max_length=PARAMS_MAX)] = {}
+    params: dict[str, str] = {}
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.

@@ -163,6 +163,7 @@ async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobV
     """Submit a job.
 
     A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
+    Submitting on behalf of another user requires the cluster token.
     """
     if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
         raise Denied(f"user: found {params.user}, allowed: {caller.user}")

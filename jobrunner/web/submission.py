@@ -15,8 +15,9 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 import aiohttp
 import msgspec
@@ -25,8 +26,8 @@ from jobrunner.errors import SpecError, Unavailable, Unknown
 from jobrunner.host import is_loopback
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.client import ClusterInfo, GetCluster
-from jobrunner.protocol.values import Positive, Priority
 from jobrunner.rpc.address import split_address
+from jobrunner.run_options import SubmitOptions, declared, flag_of, is_required, resolve_options
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.storage.urls import is_local
 from jobrunner.web.routes import Parameters
@@ -50,7 +51,7 @@ JobText = Annotated[
 ]
 
 
-class SubmitBody(Parameters, frozen=True):
+class _JobFields(Parameters, frozen=True):
     id: Annotated[JobText, msgspec.Meta(description="A new UUID. Resubmitting with the same id is idempotent.")]
     target: Annotated[
         str,
@@ -59,15 +60,33 @@ class SubmitBody(Parameters, frozen=True):
             description="The job as package.module:name. Workers must be able to import the module.",
         ),
     ]
-    output: Annotated[str, msgspec.Meta(min_length=1)]
-    input: tuple[str, ...] = ()
-    params: dict[str, str] = msgspec.field(default_factory=dict)
-    reducers: Positive | None = None
-    if_exists: Literal["error", "replace"] = "error"
-    queue: str = "default"
-    priority: Priority = Priority.NORMAL
-    slots_max: Positive | None = None
-    user: Annotated[str, msgspec.Meta(description="Submit on behalf of another user. Requires the cluster token.")] = ""
+
+
+def _option_fields() -> Iterator[tuple[Any, ...]]:
+    for name, option in _OPTIONS.items():
+        required = is_required(SubmitOptions, name)
+        kind = option.kind.json_type | None if option.default is None and not required else option.kind.json_type
+        field = name, Annotated[kind, msgspec.Meta(description=option.help)]
+        yield field if required else (*field, option.default)
+
+
+# The body's required `id` replaces the option `job_id`.
+_OPTIONS = {name: one for name, one in declared(SubmitOptions).items() if one.kind.json_type and name != "job_id"}
+
+if TYPE_CHECKING:
+
+    class SubmitBody(_JobFields, frozen=True):
+        output: str
+        user: str
+
+else:
+    SubmitBody = msgspec.defstruct("SubmitBody", _option_fields(), bases=(_JobFields,), frozen=True, kw_only=True)
+
+
+def _options_of(body: SubmitBody) -> dict[str, Any]:
+    """Return the run options that differ from their defaults."""
+    changed = {name: getattr(body, name) for name, option in _OPTIONS.items() if getattr(body, name) != option.default}
+    return changed | {"job_id": body.id}
 
 
 async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
@@ -106,27 +125,40 @@ async def handle_submit(config: "AgentConfig", masters: tuple[str, ...], data: b
     return await asyncio.to_thread(_submit, config, masters, body)
 
 
+def submit_arguments(body: SubmitBody) -> list[str]:
+    """Return the arguments of `jobrunner submit` for a request. Raises SpecError if an option is invalid."""
+    options = _options_of(body)
+    resolve_options(SubmitOptions, options)  # Otherwise a parameter named "a=b" would silently become "a".
+    arguments = []
+    for name, value in options.items():
+        flag = flag_of(name, declared(SubmitOptions)[name])
+        if isinstance(value, dict):
+            value = tuple(f"{key}={text}" for key, text in value.items())
+        texts = value if isinstance(value, tuple) else (value,)
+        if any("\0" in str(text) for text in texts):
+            raise SpecError(f"{name}: found a NUL character, allowed: any other text")
+        # With --name=value, user input is never parsed as an option.
+        arguments += [flag if text is True else f"{flag}={text}" for text in texts]
+    return [body.target, *arguments]
+
+
 def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -> tuple[int, str]:
+    try:
+        arguments = submit_arguments(body)
+    except SpecError as error:
+        return 400, str(error)
     with tempfile.TemporaryDirectory(prefix="jobrunner-submit-") as directory:
         token, settings = Path(directory, "token"), Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
         settings.write_text(dump_toml(config.settings))
-        options = {
-            "cluster": ",".join(masters), "token-file": token, "config": settings, "job-id": body.id,
-            "output": body.output, "if-exists": body.if_exists, "queue": body.queue, "priority": body.priority.value,
-            "reducers": body.reducers, "slots-max": body.slots_max, "user": body.user or None,
-        }  # fmt: skip
-        # Use --name=value and put inputs after `--`, so that user input is never parsed as an option.
-        command = [sys.executable, "-m", "jobrunner", "submit"]
-        command += [f"--{name}={value}" for name, value in options.items() if value is not None]
+        command = [sys.executable, "-m", "jobrunner", "submit", *arguments]
+        command += [f"--cluster={','.join(masters)}", f"--token-file={token}", f"--config={settings}"]
         if is_local(body.output) and not all(is_loopback(split_address(address)[0]) for address in masters):
             command.append("--require-shared-output")
-        command += [f"--param={name}={value}" for name, value in body.params.items()]
         try:
             done = subprocess.run(
-                [*command, "--", body.target, *body.input],
-                stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_SUBMIT_S, check=False,
-            )  # fmt: skip
+                command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_SUBMIT_S, check=False
+            )
         except subprocess.TimeoutExpired:
             return 503, f"the job was not planned within {_SUBMIT_S:g} s"
         if done.returncode == 0:

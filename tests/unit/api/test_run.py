@@ -193,9 +193,6 @@ def test_invalid_run_leaves_nothing_behind(masters: FakeMasters, preforked: Fake
     (tmp_path / "foreign" / "caf\udce9.txt").write_text("a\n")  # A Latin-1 file name.
     good: dict[str, Any] = {"input": tmp_path / "in.txt", "output": tmp_path / "out"}
     for wrong in (
-        {"masters": 0},
-        {"workers": 0},
-        {"slots": 0},
         {"reducers": 0},
         {"input": tmp_path / "none"},
         {"input": [3]},

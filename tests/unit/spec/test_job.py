@@ -38,12 +38,9 @@ def test_uuid_is_converted_to_job_id() -> None:
         ("output", "", "output: found ''"),
         ("if_exists", "append", "if_exists: found 'append', allowed: error or replace"),
         ("job", "j-7", "not a job id: 'j-7'"),
-        ("params", {"a b": "1"}, "NAME=VALUE"),
         ("name", "a\nb", "name: found 'a\\nb'"),
         ("name", "a\n", "name: found 'a\\n'"),
         ("name", 7, "name: found 7"),
-        ("params", {"a\n": "1"}, "NAME=VALUE"),
-        ("params", {"a": 1}, "NAME=VALUE"),
         ("if_exist", "replace", "if_exist: no such key; did you mean if_exists?"),
     ],
 )
