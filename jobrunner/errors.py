@@ -138,7 +138,7 @@ class MemberBehind(MemberRefused):
 
 
 class QuorumAtRisk(MemberRefused):
-    """The change would leave too few responsive voters for a quorum. Fields `member`, `voters`, `answering`."""
+    """The change would leave too few responsive voters for a quorum. Fields `member`, `voters`, `responsive`."""
 
 
 class Denied(Refused):

@@ -286,7 +286,7 @@ def _explain(error: TaskError, status: JobStatus, cluster: str) -> None:
     if reason.input is not None:
         error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
     if reason.attempt is not None and ran_user_code(status, reason.attempt):
-        error.add_note(f"to run it again here: jobrunner replay {reason.attempt} {cluster}")
+        error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}")
     if reason.traceback:
         error.__cause__ = WorkerTraceback(reason.traceback)
         # IPython calls this hook instead of printing jobrunner's internal frames.

@@ -185,4 +185,4 @@ def release(
     """
     with open_client(where) as client:
         for holder in client.release_lock(name, reason=reason):
-            print(f"took {name} (token {holder.token}) from {holder.owner}", file=sys.stderr)
+            print(f"released {name} (token {holder.token}) from {holder.owner}", file=sys.stderr)

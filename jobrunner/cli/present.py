@@ -169,7 +169,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     lines += [f"sharing    {', '.join(sharing)}"] if sharing else []
     if status.lock:
         lines.append(f"lock       {status.lock.name} at {status.lock.guard}: {status.lock.state}")
-    lines += [f"needs      {status.needs} for each task"] if str(status.needs) else []
+    lines += [f"resources  {status.needs} for each task"] if str(status.needs) else []
     if status.finished_ms is not None:
         lines.append(f"finished   {rfc3339(status.finished_ms)}")
     for stage in status.stages:
@@ -181,7 +181,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     lines += _skew_lines(status.skew) if status.skew else []
     for kind, phases in phases_of(status.counters).items():
         spent = ", ".join(f"{name} {one['us'] / 1e6:.1f}" for name, one in phases.items() if one.get("us", 0) >= 50_000)
-        lines += [f"seconds    {kind}: {spent} (of all attempts that count)"] if spent else []
+        lines += [f"seconds    {kind}: {spent} (winning attempts)"] if spent else []
     lines += [f"counter    {name} = {value}" for name, value in without_phases(status.counters).items()]
     if status.error:
         lines.append(f"error      {error_line(status.error)}")
@@ -269,7 +269,7 @@ def workers_text(info: ClusterInfo) -> str:
 def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
     """Return the text of `jobrunner cluster status`."""
     jobs = ", ".join(f"{count} {state}" for state, count in info.jobs.items() if count) or "none"
-    leader = "no leader" if info.leader is None else f"master {info.leader} leads"
+    leader = "no leader" if info.leader is None else f"master {info.leader} is the leader"
     return "\n".join(
         [
             f"cluster {info.cluster_id}: {leader} (epoch {info.epoch})",
@@ -329,7 +329,8 @@ def locks_text(found: LockList) -> str:
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     lines = lines if found.locks else ["no locks"]
     lines += [
-        f"{rfc3339(forced.at_ms)} {forced.name} (token {forced.token}) was taken from {forced.owner}: {forced.reason}"
+        f"{rfc3339(forced.at_ms)} {forced.name} (token {forced.token}) was force-released "
+        f"from {forced.owner}: {forced.reason}"
         for forced in found.forced[-5:]
     ]
     return "\n".join(lines)
@@ -379,7 +380,7 @@ def of_attempt(history: JobHistory, attempt: AttemptId) -> JobHistory:
     own = [event for event in events if event.stage and event.attempt == attempt.attempt]
     now = history.now
     if not own:
-        now = "nothing is known of this attempt"
+        now = "this attempt is unknown"
     elif own[-1].what != "assigned":
         now = f"ended: {own[-1].what}"
     return JobHistory(events, history.dropped, now)
@@ -388,7 +389,7 @@ def of_attempt(history: JobHistory, attempt: AttemptId) -> JobHistory:
 def history_text(what: str, history: JobHistory) -> str:
     """Return one line for each event, with the time since the first one."""
     if not history.events:
-        return f"{what}: {history.now}\n(no events are kept)"
+        return f"{what}: {history.now}\n(no events are retained)"
     first = history.events[0]
     lines = [f"{what}, from {rfc3339(first.at_ms)}"]
     width = max(len(_event_text(event)) for event in history.events)
@@ -397,7 +398,7 @@ def history_text(what: str, history: JobHistory) -> str:
         details = ", ".join(text for text in (_at(event), event.cause) if text)
         lines.append(f"{seconds:>10.3f} s  {_event_text(event).ljust(width)}  {details}".rstrip())
     if history.dropped:
-        lines.append(f"({history.dropped} events of the job in between are no longer kept)")
+        lines.append(f"({history.dropped} intermediate events of the job were dropped)")
     lines.append(f"now: {history.now}")
     return "\n".join(lines)
 
@@ -419,12 +420,12 @@ def _readable(what: str) -> str:
 
 
 def _at(event: HistoryEvent) -> str:
-    return f"at {event.worker}" if event.worker and event.stage else event.worker
+    return f"on {event.worker}" if event.worker and event.stage else event.worker
 
 
 def cluster_history_text(found: ClusterEventLog) -> str:
     """Return one line per worker or master event."""
-    lines = [f"({found.dropped} earlier events are no longer kept)"] if found.dropped else []
+    lines = [f"({found.dropped} earlier events were dropped)"] if found.dropped else []
     width = max((len(event.who) for event in found.events), default=0)
     for event in found.events:
         cause = f": {event.cause}" if event.cause else ""
@@ -440,7 +441,7 @@ def lock_history_text(name: str, found: LockList) -> str:
     """Describe a lock's holders, waiters, lock delays and forced releases."""
     own = _filter_lock(name, found)
     lines = [
-        f"{rfc3339(forced.at_ms)}  an operator took it from {forced.owner} (token {forced.token}): {forced.reason}"
+        f"{rfc3339(forced.at_ms)}  force-released from {forced.owner} (token {forced.token}): {forced.reason}"
         for forced in own.forced
     ]
     for info in own.locks:

@@ -129,7 +129,7 @@ def _run(attempt: AttemptId, plan: str, code: str, home: Path, *, final: bool, d
         original = original_error(error)
         if isinstance(original, InputChanged):
             url = original.fields["url"]
-            raise SpecError(f"{attempt} cannot run again: {url} has changed since the job was submitted") from None
+            raise SpecError(f"{attempt} cannot be replayed: {url} has changed since the job was submitted") from None
         failure = describe_failure(error)
         trace = failure.traceback
         if debug:

@@ -172,7 +172,7 @@ def serve_worker_of(
     )
     status = run_worker_process(config, fork_server, load_worker_web)
     if status and _reopen_deleted_log(directory, worker_directory / IDENTITY_FILE):
-        text = "%s was deleted while it was in use: this worker starts again with an empty directory"
+        text = "%s was deleted while it was in use: this worker restarts with an empty directory"
         logging.getLogger(__name__).warning(text, worker_directory)
         return RESTART_STATUS
     return status

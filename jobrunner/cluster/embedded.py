@@ -96,7 +96,7 @@ class EmbeddedCluster(JobCluster):
                 if self.is_deleted and not self._stopped:
                     callback(f"{self.directory} was deleted")
                     return
-            callback(f"{name.decode()} does not start: see {self.directory / name.decode() / 'worker.log'}")
+            callback(f"{name.decode()} failed to start: see {self.directory / name.decode() / 'worker.log'}")
 
         self._supervisor.settimeout(_CHECK_S)
         threading.Thread(target=listen, name="crash-loop", daemon=True).start()
@@ -158,7 +158,7 @@ def _delete_killed_runs() -> None:
     """Delete killed runs' directories while the job runs. If this run exits first, the next one continues."""
     for path in killed_runs():
         if delete_killed_run(path, keep_record=True):
-            logger.info("deleted %s, which a killed run had left", path)
+            logger.info("deleted %s, left by a killed run", path)
 
 
 def prefork_embedded() -> EmbeddedLauncher:

@@ -222,7 +222,7 @@ def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
         if log.identity.member != member:
             raise CorruptData(f"{path} belongs to member {log.identity.member}, not {member}")
         if not log.voters:
-            raise CorruptData(f"{path} is empty: this master was to join the group, and had not received the log yet")
+            raise CorruptData(f"{path} is empty: this master was joining the group and had not received the log yet")
     except JobrunnerError as error:
         if isinstance(error, SpecError):
             raise  # The directory is in use by another process.
@@ -230,7 +230,7 @@ def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
     for stop in stops:
         if stop.member == member:
             since = f"its state differed from the other masters' since entry {stop.index} or before"
-            return SurvivingMaster(master_id, path, log, f"{since}, and it was told to stop: {stop.reason}")
+            return SurvivingMaster(master_id, path, log, f"{since}, and it was ordered to stop: {stop.reason}")
     return SurvivingMaster(master_id, path, log)
 
 

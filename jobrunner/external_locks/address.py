@@ -77,7 +77,7 @@ def _options(kind: str, text: str) -> dict[str, str]:
             raise SpecError(f"output.guard: found {name}={value}, allowed: the absolute path of a file")
         options[name] = value
     if ("cert" in options) != ("key" in options) or ("cert" in options and "ca" not in options):
-        raise SpecError("output.guard: found some of ca, cert and key, allowed: ca alone, or all three")
+        raise SpecError("output.guard: found only some of ca, cert and key, allowed: ca alone, or all three")
     return options
 
 

@@ -112,7 +112,7 @@ class LockHolder:
             return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
         before = self._problem
         if isinstance(error, ExternalLockError):
-            self._problem = f"which refuses: {error}"
+            self._problem = f"which rejects the request: {error}"
         elif not before:  # Keep the first reason, or hosts that fail in different ways would grow the log.
             self._problem = self._explain(error)
         if self._problem != before:

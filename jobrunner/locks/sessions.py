@@ -163,7 +163,7 @@ class ClientTable:
     def session(self, id: ClientId) -> ClientSession:
         """Return a live session. Raises SessionEnded."""
         if id not in self.live:
-            raise SessionEnded(f"the session of client {id} is over")
+            raise SessionEnded(f"the session of client {id} has ended")
         return self.live[id]
 
     def find_response(self, id: ClientId, sequence: int, lowest: int, limits: LockLimits) -> AnyOutcome | None:
@@ -177,7 +177,7 @@ class ClientTable:
             for old in [number for number in session.responses if number < lowest]:
                 del session.responses[old]
         if sequence < session.lowest:
-            raise Refused(f"request {sequence} of client {id} was given up: {session.lowest} is the lowest now")
+            raise Refused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
         known = session.responses.get(sequence)
         if known is None and len(session.responses) >= limits.unanswered_max:
             raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests: locks.unanswered_max")

@@ -138,7 +138,7 @@ class NotificationSender:
             secret = await asyncio.to_thread(Path(sink.secret_file).read_text) if sink.secret_file else ""
             body, headers = await self._content(notification, sink, secret.strip())
             async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as response:
-                return "" if 200 <= response.status < 300 else f"answered {response.status}"
+                return "" if 200 <= response.status < 300 else f"HTTP status {response.status}"
         except UnknownJob:
             return "the job has been purged"
         except JobrunnerError as error:

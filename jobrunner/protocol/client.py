@@ -570,7 +570,7 @@ class ClusterEvent(Value, frozen=True, array_like=True):
     number: int  # Increases monotonically within the cluster.
     at_ms: int
     who: str  # "worker 2 (host:port)" or "master 0"
-    what: str  # joined, lost, draining, working again, leads
+    what: str  # joined, lost, draining, resumed, became leader
     cause: str = ""
 
 

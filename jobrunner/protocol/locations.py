@@ -60,7 +60,7 @@ def decode_locations(data: bytes) -> SplitLocations:
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, _BYTES_MAX), type=SplitLocations)
     except (zlib.error, msgspec.MsgspecError, ValueError) as error:
-        raise Refused(f"the locations of the input cannot be read: {error}") from None
+        raise Refused(f"the input locations cannot be read: {error}") from None
 
 
 def check_locations(data: bytes, *, splits: int) -> None:
@@ -72,7 +72,7 @@ def check_locations(data: bytes, *, splits: int) -> None:
         hosts = msgspec.msgpack.decode(inflated, type=_EncodedLocations).hosts
         msgspec.msgpack.decode(hosts, type=Annotated[list[msgspec.Raw], msgspec.Meta(max_length=hosts_max)])
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise Refused(f"the locations of the input cannot be read, or are too large: {error}") from None
+        raise Refused(f"the input locations cannot be read, or are too large: {error}") from None
 
 
 def host_keys(*names: str) -> list[str]:

@@ -150,7 +150,7 @@ class PendingReads:
         """Fail the reads if leadership was lost, since they can no longer be confirmed."""
         engine = self._engine
         if self._by_number and not (isinstance(engine.role, Leader) and self._term == engine.term):
-            self.fail_all(NotLeader("this master no longer leads", leader=engine.leader_address()))
+            self.fail_all(NotLeader("this master is no longer the leader", leader=engine.leader_address()))
 
     def fail_all(self, reason: JobrunnerError) -> None:
         """Fail all reads with `reason`. Reads have no side effects, so callers may retry on another member."""

@@ -182,7 +182,7 @@ def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:
 
 
 def truncated_download(path: str, *, received: int, size: int) -> OSError:
-    return OSError(errno.EIO, f"the download was cut short at byte {received} of {size}", shown_url(path))
+    return OSError(errno.EIO, f"the download was truncated at byte {received} of {size}", shown_url(path))
 
 
 def stat_input(url: str) -> InputFile:

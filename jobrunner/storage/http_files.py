@@ -99,6 +99,6 @@ def _get(filesystem: Any, url: str, handle: Callable[[Any], Awaitable[T]], heade
     try:
         return cast(T, sync(filesystem.loop, request))
     except aiohttp.ClientPayloadError as error:
-        raise OSError(errno.EIO, shown_url(f"the download was cut short: {error}"), shown_url(url)) from error
+        raise OSError(errno.EIO, shown_url(f"the download was truncated: {error}"), shown_url(url)) from error
     except (aiohttp.ClientError, TimeoutError) as error:
         raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), shown_url(url)) from error

@@ -32,7 +32,7 @@ def play_control(seed: int, *, notices: bool = False, level: int = 0) -> Control
     world.level = level or (LEVEL if seed % 4 else 1)
     world.play_all()
     world.finish()
-    assert not world.stopped, f"healthy masters were told to stop: {world.stopped}"
+    assert not world.stopped, f"healthy masters were ordered to stop: {world.stopped}"
     return world
 
 

@@ -59,7 +59,7 @@ def status_of(state: JobState, *, version: int = 1, output: str = "/data/out", j
         id=job,
         name="wordcount",
         state=state,
-        waiting_for=None if ended else "a worker: none is alive",
+        waiting_for=None if ended else "a worker: none is live",
         output=output,
         submitted_ms=1_700_000_000_000,
         finished_ms=1_700_000_002_500 if ended else None,

@@ -22,9 +22,9 @@ def _clients(service: LockService) -> Iterator[str]:
         yield "sessions by key disagree with the live ones"
     for session in live.values():
         if any(number < session.lowest for number in session.responses):
-            yield f"client {session.id}: an answer is kept that it has acknowledged"
+            yield f"client {session.id}: an acknowledged response is still cached"
         if len(session.responses) > service.limits.unanswered_max:
-            yield f"client {session.id}: {len(session.responses)} answers are kept"
+            yield f"client {session.id}: {len(session.responses)} responses are cached"
 
 
 def _lock(service: LockService, lock: NamedLock) -> Iterator[str]:
@@ -34,18 +34,18 @@ def _lock(service: LockService, lock: NamedLock) -> Iterator[str]:
     if lock.job is not None and standing:
         yield f"job {lock.job} and others hold it"
     if not standing and lock.job is None and not lock.waiters:
-        yield "nobody holds it or waits for it, and it is there"
+        yield "it exists without holders or waiters"
     first = next(iter(lock.waiters.values()), None)
     if first is not None and lock.is_free(shared=first.shared):
-        yield f"{first.owner} waits for what is free"
+        yield f"{first.owner} waits for a free lock"
     for request in [*lock.holders.values(), *lock.waiters.values()]:
         if request.client not in service.clients.live:
-            yield f"client {request.client} is in it, and its session is over"
+            yield f"client {request.client} is in it, but its session has ended"
     tokens = [request.token for request in standing]
     if len(set(tokens)) != len(tokens) or 0 in tokens:
         yield f"tokens {tokens}"
     if any(request.token for request in lock.waiters.values()):
-        yield "who waits has a token"
+        yield "a waiter has a token"
 
 
 def _indexes(names: NamedLocks) -> Iterator[str]:
@@ -66,13 +66,13 @@ def _indexes(names: NamedLocks) -> Iterator[str]:
 def _keys(service: LockService, keys: KvStore) -> Iterator[str]:
     size = sum(len(key.encode()) + len(item.value) for key, item in keys.items.items())
     if keys.bytes != size:
-        yield f"{keys.bytes} bytes of keys are counted, in truth {size}"
+        yield f"{keys.bytes} bytes of keys are counted, actual {size}"
     owned = {(item.client, key) for key, item in keys.items.items() if item.client}
     if owned != {(client, key) for client, of in keys.of_client.items() for key in of}:
         yield "ephemeral keys by client disagree with the keys"
     for client, key in owned:
         if client not in service.clients.live:
-            yield f"key {key} is there, and the session it goes with is over"
+            yield f"key {key} exists, but its session has ended"
     for item in keys.items.values():
         if not 0 < item.created <= item.modified <= keys.revision:
             yield f"key {item.key}: created {item.created}, modified {item.modified}, revision {keys.revision}"
@@ -81,4 +81,4 @@ def _keys(service: LockService, keys: KvStore) -> Iterator[str]:
         yield f"history from {revisions[:1]} with everything up to {keys.compacted} dropped"
     kept = sum(len(change.key.encode()) + len(change.value or b"") + CHANGE_BYTES for change in keys.history)
     if keys.history_bytes != kept:
-        yield f"{keys.history_bytes} bytes of history are counted, in truth {kept}"
+        yield f"{keys.history_bytes} bytes of history are counted, actual {kept}"

@@ -30,13 +30,13 @@ def _broken(state: MasterState) -> Iterator[str]:
     yield from _output_locks(state)
     for id, notices in state.outbox.pending.items():
         if id not in state.jobs or not notices:
-            yield f"{id}: notices of a job that is forgotten, or none"
+            yield f"{id}: notifications for an evicted job, or an empty list"
         if any(one.event not in state.outbox.wanted.get(one.sink, ()) for one in notices):
-            yield f"{id}: notices that no sink wants"
+            yield f"{id}: notifications that no sink subscribes to"
     for id, lock in state.external_locks.locks.items():
         owner = state.active.get(id)
         if lock.is_over != (owner is None) or (owner and owner.lacks_lock != (lock.state != ExternalLockState.HELD)):
-            yield f"{id}: its lock at a guard is {lock}"
+            yield f"{id}: its external lock is {lock}"
         if owner and lock.state == ExternalLockState.WAITING and owner.commit_stages[_PUBLISH].running:
             yield f"{id}: is published without its lock"
     for id, job in state.jobs.items():
@@ -101,7 +101,7 @@ def _slots(state: MasterState) -> Iterator[str]:
             yield f"slots of {what} are {found}, but counted as {listed}"
     in_line = {id for line in state.lines.values() for id in line}
     if in_line != set(state.queued):
-        yield f"jobs that wait for their set-up are {list(state.queued)}, but in line are {sorted(in_line)}"
+        yield f"jobs that wait for their set-up are {list(state.queued)}, but the setup queues hold {sorted(in_line)}"
 
 
 def _output_locks(state: MasterState) -> Iterator[str]:
@@ -117,7 +117,7 @@ def _output_locks(state: MasterState) -> Iterator[str]:
 def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
     states = [TaskState(value) for value in stage.state]
     if stage.done != states.count(TaskState.DONE):
-        yield f"done counter {stage.done}, in truth {states.count(TaskState.DONE)}"
+        yield f"done counter {stage.done}, actual {states.count(TaskState.DONE)}"
     running = {partition for partition, value in enumerate(states) if value == TaskState.RUNNING}
     if running != set(stage.running):
         yield f"running {sorted(running)}, attempts {sorted(stage.running)}"
@@ -129,10 +129,10 @@ def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
             yield f"task {partition} has a second attempt {second}, and the first is {first}"
     missing = {p for p, value in enumerate(states) if value == TaskState.OPEN} - set(stage.reopened)
     if missing:
-        yield f"open tasks that nobody will take: {sorted(missing)}"
+        yield f"open tasks that cannot be scheduled: {sorted(missing)}"
     recorded = [p for p in range(len(states)) if stage.done_token[p]]
     if stage.recorded != (len(recorded) if not stage.spec.final else 0):
-        yield f"{stage.recorded} recorded outputs, in truth {len(recorded)}"
+        yield f"{stage.recorded} recorded outputs, actual {len(recorded)}"
     if stage.digest_sum != sum(stage.digest) & DIGEST_MASK:
         yield "the sum of digests is wrong"
     owners = Counter(

@@ -60,7 +60,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 AUTOSCALER = "-scaler-0"  # Suffix of the actor's name.
-REASON = "not needed, or its node is to go"  # Marks the autoscaler's own drains, so that it leaves others alone.
+REASON = "not needed, or its node is draining"  # Marks the autoscaler's own drains, so that it leaves others alone.
 _CONNECT_S = 30.0
 _CALL_TIMEOUT_S = 5.0  # Timeout for actor calls.
 _PAUSE_S = 1.0

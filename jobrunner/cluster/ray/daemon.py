@@ -295,7 +295,7 @@ class DaemonActor:
             if not self.files() or (self._status == CorruptData.exit_status and self._replace_damaged()):
                 continue
             if self._status in FINAL_STATUSES:
-                logger.critical("%s %d ended with status %d: see %s", self._spec.role, self._spec.number, self._status,
+                logger.critical("%s %d exited with status %d: see %s", self._spec.role, self._spec.number, self._status,
                                 self._log_path())  # fmt: skip
                 return
             pause_s = _BACKOFF_S if time.monotonic() - began > _BACKOFF_S_MAX else min(2 * pause_s, _BACKOFF_S_MAX)
@@ -324,7 +324,7 @@ class DaemonActor:
         files = files_of_others(self._spec)
         if not files:
             logger.critical(
-                "%s %d does not run: %s was deleted while it was in use, and no other node has the cluster's files",
+                "%s %d is not running: %s was deleted while it was in use, and no other node has the cluster's files",
                 self._spec.role, self._spec.number, self._home,
             )  # fmt: skip
             return False
@@ -371,7 +371,7 @@ class DaemonActor:
                 )
                 return
             except JobrunnerError as error:
-                logger.warning("master %d does not vote yet: %s", self._spec.number, error)
+                logger.warning("master %d is not a voter yet: %s", self._spec.number, error)
                 self._stopping.wait(_BACKOFF_S_MAX)
 
     def _was_restarted(self) -> bool:

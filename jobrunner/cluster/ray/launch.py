@@ -213,7 +213,10 @@ def _place_masters(cluster: ClusterDir) -> list[str]:
     waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
     if 2 * len(waiting) >= len(actors):
         raise Unavailable(f"{len(waiting)} of {len(actors)} masters have no node: restore the nodes and retry")
-    return [*warnings, *(f"master {number} has no node now: Ray places it when there is one" for number in waiting)]
+    return [
+        *warnings,
+        *(f"master {number} has no node yet: Ray will place it when one is available" for number in waiting),
+    ]
 
 
 def _make_first_masters(cluster: ClusterDir, actors: list[Any]) -> None:
@@ -356,7 +359,7 @@ class RayLauncher:
             written = any(path.name != "lock" for path in directory.iterdir())
             _end(directory, self._log, remove=isinstance(error, SpecError) or not written)
             if directory.exists():
-                error.add_note(f"the files written until then are kept in {directory}")
+                error.add_note(f"the files written so far are kept in {directory}")
             raise
         except BaseException:
             _end(directory, self._log, remove=True)

@@ -180,7 +180,7 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
         ref.bundles = assign_bundles(_nodes_of(group, count), homes, count)
         if homes and not _are_mostly_on_own_nodes(_nodes_of(group, count), homes, ref.bundles):
             group = _bound_group(cluster, group, homes, count)
-            warnings = ["masters are bound to the nodes that have their directories: if one of these is lost for good, "
+            warnings = ["masters are bound to the nodes that have their directories: if one is permanently lost, "
                         "`cluster down` and `cluster up --ray` place a new master elsewhere"]  # fmt: skip
         cluster.write()
     nodes = len(alive_nodes())

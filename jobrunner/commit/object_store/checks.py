@@ -33,7 +33,7 @@ from jobrunner.storage.object_store import ObjectStore
 from jobrunner.storage.urls import canonical_url, is_local, shown_url
 
 _NO_JOB = job_id_from_number(0)
-_NO_REPLACE = "an output that exists cannot be replaced"
+_NO_REPLACE = "an existing output cannot be replaced"
 
 
 def check_store_output(

@@ -153,7 +153,9 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
             f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in peers
         ]
         waits = f" and waits for {', '.join(missing)}" if missing else ""
-        return f"master {config.master_id} is new{waits}: a new group begins when its masters have found each other"
+        return (
+            f"master {config.master_id} is new{waits}: a new group starts once its masters have discovered each other"
+        )
 
     async def handle(request: web.Request) -> web.Response:
         heard = record.heard.get(MemberId(request.match_info["member"]), "")

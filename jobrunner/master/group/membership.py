@@ -258,8 +258,8 @@ class GroupMembership:
             if not any(one.member == config.member for one in group.masters):
                 self._on_fatal(
                     CorruptData(
-                        f"member {config.member} was removed from the group: {config.directory} cannot come back; "
-                        f"a new directory can: jobrunner masters add --id {config.master_id} "
+                        f"member {config.member} was removed from the group: {config.directory} cannot rejoin; "
+                        f"add a new master with: jobrunner masters add --id {config.master_id} "
                         f"--dir {Path(config.directory).parent}"
                     )
                 )

@@ -377,7 +377,7 @@ class Controller:
             if placements := placer.place_all():
                 yield Proposal("assign", Assign(placements))
             elif movable := self._movable(state, placer.waiting):
-                yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it waited behind a long attempt"))
+                yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it was queued behind a long attempt"))
             elif "move" not in self._proposed and (preemption := self._preemptor.choose(state, now)):
                 yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
             elif self._stragglers and (extras := self._speculative_attempts(state)):
@@ -474,7 +474,7 @@ class Controller:
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_recorded:
             self._is_recorded = True
-            yield Proposal("leads", RecordEvent(self._limits.master, "leads"))
+            yield Proposal("leads", RecordEvent(self._limits.master, "became leader"))
         if self.level > state.level:
             yield Proposal("level", RaiseLevel(self.level))
         if self._limits.sinks != state.outbox.wanted:

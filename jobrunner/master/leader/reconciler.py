@@ -106,13 +106,13 @@ class WorkerReconciler(msgspec.Struct):
             if held is None:
                 sent = self.sent.get(token)
                 if sent is not None and sent <= self.received:
-                    drops.setdefault((EndCause.PREEMPTED, "the worker does not have it"), []).append(token)
+                    drops.setdefault((EndCause.PREEMPTED, "the worker does not hold it"), []).append(token)
             elif state.assigned.follows(running):
                 self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
                 if running.after in self.held and self.held[running.after].run_ms > PREDECESSOR_MS_MAX:
-                    drops.setdefault((EndCause.PREEMPTED, "the attempt before it takes long"), []).append(token)
+                    drops.setdefault((EndCause.PREEMPTED, "its predecessor is slow"), []).append(token)
             elif running.after and self._is_stalled(state, running):
-                drops.setdefault((EndCause.PREEMPTED, "the worker does not begin it"), []).append(token)
+                drops.setdefault((EndCause.PREEMPTED, "the worker did not start it"), []).append(token)
             elif held.ready or not _input_gone(state, running, has_begun=held.running):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:

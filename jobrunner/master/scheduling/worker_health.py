@@ -97,7 +97,7 @@ class WorkerHealth:
         """Record that a speculative attempt beat this worker's attempt."""
         record = self._records.setdefault(session, WorkerRecord())
         record.slowdown = SLOWDOWN_MAX
-        self._avoid(session, record, f"another worker overtook it at {task}", now)
+        self._avoid(session, record, f"a speculative attempt on another worker beat it at {task}", now)
 
     def failed(self, session: SessionId, task: str, now: float) -> None:
         """Record that a task succeeded on another worker after failing on this one."""

@@ -229,7 +229,7 @@ class Requests:
     async def _leave(self, message: LeaveCluster) -> Ack:
         self._master.leading()
         if self._master.state.level >= HOSTS_LEVEL:
-            await self._master.propose(LeaveSession(message.session, "it was told to stop"))
+            await self._master.propose(LeaveSession(message.session, "it was shut down"))
         return Ack()
 
     async def _check_session(self, session: SessionId) -> None:
@@ -316,7 +316,7 @@ class Requests:
         sessions = [session for session in state.sessions.live.values() if session.name == message.worker]
         if not sessions:
             known = ", ".join(str(name) for name in sorted({one.name for one in state.sessions.live.values()})[:50])
-            raise Refused(f"worker: found {message.worker}, allowed: {known or 'none is alive'}")
+            raise Refused(f"worker: found {message.worker}, allowed: {known or 'none is live'}")
         if any(state.sessions.is_draining(session) != message.on for session in sessions):
             await self._master.propose(DrainWorkers([one.id for one in sessions], message.on, message.reason))
             self._master.wake()
@@ -593,7 +593,7 @@ async def relay_check(master: Master, workers: Mapping[str, Connection], message
     An unresponsive worker is reported as an outcome, because the client would retry an error.
     """
     timeout_s = message.timeout_ms / 1000
-    outcome: object = CheckFailed("silent", f"no answer within {timeout_s:g} s")
+    outcome: object = CheckFailed("silent", f"no response within {timeout_s:g} s")
     sent_ms = master.wall_ms()
     try:
         async with asyncio.timeout(timeout_s):

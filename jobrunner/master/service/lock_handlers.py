@@ -16,9 +16,11 @@ from jobrunner.locks.service import LockService
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.views.jobs import reword
 from jobrunner.protocol.locks import (
     AnyOutcome,
     AwaitGrant,
+    Busy,
     ClientOpened,
     CloseClient,
     ForceRelease,
@@ -122,10 +124,10 @@ class LockRequests:
         controller.lock_timers.renew(self._service, message.client, self._master.now())
         await self._master.barrier()
         if self._master.leading() is not controller:
-            raise NotLeader("the lease was renewed in an earlier leadership", leader="")
+            raise NotLeader("the lease was renewed by an earlier leader", leader="")
         self._service.clients.session(message.client)
         if controller.lock_timers.is_ending(message.client):
-            raise Unavailable(f"the end of client {message.client} is being decided")
+            raise Unavailable(f"the session of client {message.client} is expiring")
         held = self._service.names.tokens(message.client)
         return KeptAlive([token for token in message.held if token not in held])
 
@@ -286,8 +288,8 @@ def _operation(message: OperationRequest) -> RunOperation:
 def _to_response(outcome: AnyOutcome) -> OperationResponse:
     """Convert an operation's outcome to a response. Raises Refused."""
     if isinstance(outcome, OperationRefused):
-        raise Refused(outcome.reason)
-    return OperationResponse(outcome)
+        raise Refused(reword(outcome.reason))
+    return OperationResponse(Busy(reword(outcome.owner)) if isinstance(outcome, Busy) else outcome)
 
 
 def _wake(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:

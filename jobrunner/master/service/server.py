@@ -535,7 +535,7 @@ class MasterServer:
             await asyncio.sleep(pause_s)
             if not process_alive(session.pid) and self._controller is not None:
                 self._controller.leases.follow(self.state.sessions.live, self.now())
-                self._controller.leases.give_up(session.id, "its process has ended")
+                self._controller.leases.give_up(session.id, "its process exited")
                 self.wake()
                 return
 

@@ -269,7 +269,7 @@ class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
     responses: list[ExternalLockResponse] = []
 
     def __repr__(self) -> str:
-        return f"RecordExternalLock({len(self.responses)} answers)"  # The session is a secret.
+        return f"RecordExternalLock({len(self.responses)} responses)"  # The session is a secret.
 
 
 class HashState(Command, frozen=True):

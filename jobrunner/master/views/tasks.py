@@ -17,6 +17,7 @@ from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
+from jobrunner.master.views.jobs import reword_fields
 from jobrunner.protocol.client import (
     COLUMN_ROWS_MAX,
     AttemptInfo,
@@ -74,7 +75,7 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
         size += len(big_integers.encode(infos)) if infos else 0
         if scanned == SCANNED_MAX or len(page) >= limit or (page and size > bytes_max):
             return AttemptList(page, cursor, dropped)
-        page += infos
+        page += (info if info.traceback else reword_fields(info, "message") for info in infos)
         cursor = behind
     return AttemptList(page, "", dropped)
 
@@ -92,7 +93,7 @@ class _AttemptWalk:
     def __iter__(self) -> Iterator[_Step]:
         stage, _, number = self._request.after.rpartition("/")
         if not (number or "0").isdecimal() or (stage and self._job.stage(StageName(stage)) is None):
-            raise Refused(f"after: found {self._request.after!r}, allowed: `next` of the page before")
+            raise Refused(f"after: found {self._request.after!r}, allowed: `next` of the previous page")
         if not stage:
             yield from self._unsuccessful(int(number or 0))
         if self._request.failed_only:

@@ -53,7 +53,7 @@ def wait_reason(
         return None
     since_ms = job.history.latest_ms
     if not state.sessions.live:
-        return WaitReason("a worker: none is alive", since_ms)
+        return WaitReason("a worker: none is live", since_ms)
     if state.sessions.all_drain() and not any(stage.running for stage in job.all_stages()):
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
@@ -122,7 +122,7 @@ def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
 def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:
     stage = job.commit_stages[StageName(due.value)]
     if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
-        return _blocked_by_jobs(state, "its turn: the workers have jobs before it", since_ms)
+        return _blocked_by_jobs(state, "its turn: earlier jobs are still starting", since_ms)
     where = " on a worker that is not excluded" if job.exclusions.denied and not stage.running else ""
     return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
 
@@ -197,7 +197,7 @@ def _progress(job: JobRecord, wanted: str) -> str:
             continue
         if not job.inputs_complete(stage):
             missing = dict.fromkeys(parent.spec.name for parent in job.parents(stage) if not parent.complete)
-            parts.append(f"{stage.spec.name}: waits for {' and '.join(missing)}")
+            parts.append(f"{stage.spec.name}: waiting for {' and '.join(missing)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
         text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)" if stage.speculative else ""

@@ -195,7 +195,7 @@ def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: 
     responsive = sum(1 for one in voters if one == me.member or role.progress[one].heard_ms >= since_ms)
     if responsive < majority(len(voters)):
         raise QuorumAtRisk(
-            f"of the {len(voters)} masters that would vote then, {responsive} answer now: no majority",
+            f"of the {len(voters)} voters after this change, only {responsive} respond: no majority",
             member=member, voters=len(voters), responsive=responsive,
         )  # fmt: skip
 

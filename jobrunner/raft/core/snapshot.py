@@ -82,7 +82,7 @@ def decode_snapshot(data: bytes, path: str) -> Snapshot:
     (crc,) = _CRC.unpack_from(data, _HEAD.size)
     body = memoryview(data)[start:]
     if len(body) != meta_length + length or zlib.crc32(body, zlib.crc32(data[: _HEAD.size])) != crc:
-        raise CorruptData(f"{path}: the snapshot is damaged or cut off", path=path, offset=0)
+        raise CorruptData(f"{path}: the snapshot is damaged or truncated", path=path, offset=0)
     try:
         meta = _decoder.decode(body[:meta_length])
     except msgspec.MsgspecError as error:

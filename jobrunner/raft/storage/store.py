@@ -108,7 +108,7 @@ def init_store(
         files.make_dir(directory)
         with closing(_lock(files, directory)):
             if MEMBER_FILE in files.list(directory):
-                raise SpecError(f"{directory} is a master's directory already", directory=directory)
+                raise SpecError(f"{directory} is already a master's directory", directory=directory)
             if snapshot is not None:
                 write_snapshot(files, directory, snapshot)
             head, header = encode_header(member, first_index=first_index, seed=0)

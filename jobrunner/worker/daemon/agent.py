@@ -278,7 +278,7 @@ class Agent:
             case actions.Recall(slot):
                 self.perform(self._core.recalled(slot, self._pool.recall(slot)))
             case actions.KillSlot(slot, why):
-                logger.debug("slot %d ends: %s", slot, why)
+                logger.debug("stopping slot %d: %s", slot, why)
                 self._pool.kill_slot(slot)
             case actions.Accepted(report, verdict):
                 self._log_store.keep(report)

@@ -113,7 +113,7 @@ def test_job_fails_if_worker_cannot_start(tmp_path: Path) -> None:
         out, err = run.end()
     assert run.process.returncode == 4, (out, err)
     [log] = tmp_path.glob("tmp/jobrunner-*/worker-0/worker.log")
-    assert f"worker-0 does not start: see {log}" in err and "no libarrow" in log.read_text()
+    assert f"worker-0 failed to start: see {log}" in err and "no libarrow" in log.read_text()
     assert not (tmp_path / "out").exists()
 
 

@@ -119,7 +119,7 @@ class Watch:
             _with_retries(lambda: client.kv.put(_LAST_KEY, b""))
         self._thread.finish(60)
         revisions = [change.revision for change in self._changes]
-        assert revisions == list(range(1, len(revisions) + 1)), "revisions have gaps, or come twice"
+        assert revisions == list(range(1, len(revisions) + 1)), "revisions have gaps or duplicates"
         told = {(change.key, change.revision): change.value for change in self._changes}
         written: set[tuple[str, bytes]] = set()
         for each in History(history).operations[KEYS]:
@@ -127,9 +127,9 @@ class Watch:
             if value is not None and (revision is not None or each.is_open):
                 written.add((each.key, value))
             if value is not None and revision is not None:
-                assert told.get((each.key, revision)) == value, f"the watch was not told of {each}"
+                assert told.get((each.key, revision)) == value, f"the watch missed {each}"
         for change in self._changes[:-1]:
-            assert change.value is None or (change.key, change.value) in written, f"nobody wrote {change}"
+            assert change.value is None or (change.key, change.value) in written, f"no client wrote {change}"
 
 
 def _written(kind: str, given: Any, output: Any) -> tuple[bytes | None, int | None]:

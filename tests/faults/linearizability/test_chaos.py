@@ -42,6 +42,6 @@ def test_guarantees_hold_under_chaos(tmp_path: Path) -> None:
     print(f"faults {dict(fired)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
     assert set(fired) == {fault.__name__ for fault in FAULTS}
     for kind in ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line"):
-        assert kinds[kind] > 5, f"hardly any {kind} was answered: {kinds}"
-    assert running.waited > 5, "hardly anybody was seen in line"
+        assert kinds[kind] > 5, f"too few {kind} operations got a response: {kinds}"
+    assert running.waited > 5, "too few waiters were observed"
     assert done >= 1

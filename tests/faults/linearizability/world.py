@@ -95,7 +95,7 @@ class World:
             lambda: self.cluster.cluster.master(master_id).member != lost.member, what="a new member's directory"
         )
         self.network.know(self.cluster.cluster.master(master_id).member, master_id)
-        wait_until(has_joined, what="a new member in the place of the lost one")
+        wait_until(has_joined, what="a replacement for the lost member")
         with locked(directory, wait_s=10):
             cluster = self.cluster.cluster
             daemon = cluster.master(master_id)
@@ -172,7 +172,7 @@ def check_wait_queues(looks: Iterable[Operation]) -> int:
         (line, holders), (then, now) = _line(earlier), _line(later)
         staying = [waiter for waiter in line if waiter in then]
         seen += len(staying)
-        assert staying == [waiter for waiter in then if waiter in line], f"waiters changed places: {earlier}, {later}"
+        assert staying == [waiter for waiter in then if waiter in line], f"waiters were reordered: {earlier}, {later}"
         ahead = {client for client, _ in line[: line.index(staying[0])]} if staying else set()
         overtook = [client for client, token in now if token not in dict(holders).values() and client not in ahead]
         assert not (staying and overtook), f"{overtook} overtook {staying}: {earlier}, {later}"

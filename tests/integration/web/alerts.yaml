@@ -1,4 +1,4 @@
-# What promtool plays: series with one value a minute, and which alerts they raise.
+# promtool unit tests: series with one sample per minute, and the alerts that they raise.
 rule_files: [RULES]
 evaluation_interval: 1m
 tests:

@@ -72,6 +72,6 @@ def test_finished_job_retains_timings_sizes_record_and_logs(tmp_path: Path) -> N
         assert "about to fail" in jobrunner(cluster, "logs", str(first.attempt))
         events = bad._connection.call(GetClusterEvents(), ClusterEventLog).events
         lost = next(event for event in events if event.what == "lost")
-        assert lost.who.startswith(f"worker {first.worker_id} ") and lost.cause == "its process has ended"
-        assert [event.what for event in events].count("leads") == 1
-        assert f"{lost.who}  lost: its process has ended" in jobrunner(cluster, "history", "cluster")
+        assert lost.who.startswith(f"worker {first.worker_id} ") and lost.cause == "its process exited"
+        assert [event.what for event in events].count("became leader") == 1
+        assert f"{lost.who}  lost: its process exited" in jobrunner(cluster, "history", "cluster")

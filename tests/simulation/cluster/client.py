@@ -232,7 +232,7 @@ class SimClient(Actor):
         A real client would run it again (see limits.jobs_kept_max), but the history cannot check two runs of one id.
         """
         if job.id in self.world.control.forgotten:
-            self.world.mark("forgotten before its client heard of it")
+            self.world.mark("evicted before its client saw the result")
             self.tidy.add(job.id)
         else:
             self._put(job)

@@ -49,7 +49,7 @@ class SimExternalLock:
                 master.enter(RecordExternalLock(LOCK_URL, session, news))
             except JobrunnerError:
                 return
-            master.world.mark("lock of a guard changed")
+            master.world.mark("external lock changed")
 
     def _state(self) -> ExternalLockState:
         return (

@@ -182,7 +182,7 @@ class ControlHistory:
         known = set(master.state.jobs) | {id for id, state in self.newest.items() if is_cleaned_up(state)}
         lost = sorted(self._acknowledged - known)
         if lost:
-            raise Broken(f"{master.name} leads without {lost}, which clients were told are accepted")
+            raise Broken(f"{master.name} leads without {lost}, which were acknowledged to clients")
         self._world.mark("new leader")
         if any(job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) for job in master.state.jobs.values()):
             self._world.mark("leader changed during a commit")
@@ -246,7 +246,7 @@ class ControlHistory:
             self._issued[token] = (each.attempt, each.session)
         self._token_peak = max([self._token_peak, *(token for token, _ in fresh)])
         if state.locks.last_token < self._token_peak:
-            raise Broken(f"the counter of tokens fell to {state.locks.last_token}")
+            raise Broken(f"the token counter fell to {state.locks.last_token}")
 
     def _check_rewritten(self, state: MasterState, job: JobRecord) -> None:
         """Check that winners are removed only after all are sealed, and only if their schema is not the merged one."""
@@ -259,7 +259,7 @@ class ControlHistory:
             if self._schemas.pop(task) in ("", schema):
                 raise Broken(f"{task} lost its winner, whose table had the schema {schema} of all")
             self._rewritten.add(self._winners.pop(task))
-            self._world.mark("table written again")
+            self._world.mark("table rewritten")
 
     def _check_winners(self, state: MasterState, job: JobRecord) -> None:
         if job.schemas and not job.ended:
@@ -365,7 +365,7 @@ class ControlHistory:
                 self._world.mark("late seal by a lost attempt")
         for id, job in state.active.items():
             if any("it was to begin after" in one.message for one in job.unsuccessful):
-                self._world.mark("follower taken back")
+                self._world.mark("chained attempt revoked")
             for name, table in job.stages.items():
                 for partition in range(0 if table.spec.final else len(table.state)):
                     task, token = TaskId(id, name, partition), table.done_token[partition]
@@ -374,9 +374,9 @@ class ControlHistory:
                         if sum(one.spec.kind != TaskKind.MERGE for one in job.readers(name)) > 1:
                             self._world.mark("lost output of a shared parent recomputed")
                         self._world.mark(
-                            "lost output of a later step made again"
+                            "lost output of a later step recomputed"
                             if table.spec.inputs
-                            else "lost map output made again"
+                            else "lost map output recomputed"
                         )
 
     # --- workers -----------------------------------------------------------------------------------------------------
@@ -384,7 +384,7 @@ class ControlHistory:
     def started(self, worker: str, start: Start) -> None:
         """Check that a started attempt exists in the log."""
         if start.token not in self._issued or self._issued[start.token][0] != start.attempt:
-            raise Broken(f"{worker} is told to run {start.attempt} under token {start.token}: never assigned")
+            raise Broken(f"{worker} was instructed to run {start.attempt} under token {start.token}: never assigned")
 
     def told(self, report: Ended, verdict: Verdict) -> None:
         """Check the verdict that a worker receives for a result."""
@@ -432,5 +432,5 @@ class ControlHistory:
             if ended != status.state:
                 raise Broken(f"a client is told that {status.id} is {status.state}, it ended {ended}")
         elif status.id in self._ends and status.cleaned_up:
-            raise Broken(f"{status.id} is shown as {status.state} and tidy")
+            raise Broken(f"{status.id} is shown as {status.state} and cleaned up")
         self._world.mark(f"job {status.state}")

@@ -15,6 +15,7 @@ from jobrunner.locks.lease import LeaseState
 from jobrunner.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.views.jobs import reword
 from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, Keys, KeyValue
 from tests.simulation.raft.history import Broken
 
@@ -76,10 +77,10 @@ class LockHistory:
                 self._world.mark("lock session expired")
                 self._close(command.client)
         elif isinstance(command, TakeLock) and not isinstance(result, JobrunnerError):
-            self._world.mark("lock taken by an operator")
+            self._world.mark("lock force-released")
             self._forced.add(command.token)
         elif isinstance(command, EndDelay) and result is True:
-            self._world.mark("lock delay over")
+            self._world.mark("lock delay expired")
         self._check_grants(service)
         self._note_changes(service)
 
@@ -89,13 +90,13 @@ class LockHistory:
         if isinstance(result, JobrunnerError):
             return
         if command.client in self._ended or command.client not in self._sessions.values():
-            raise Broken(f"{command} is carried out for a session that is over or never was: {result}")
+            raise Broken(f"{command} was applied for an ended or unknown session: {result}")
         if key in self._outcomes:
             self._world.mark("request repeated")
             if self._outcomes[key] != text:
                 raise Broken(f"request {key} came to {self._outcomes[key]}, and repeated to {text}")
             if _outline(state.service) != self._before.service or state.locks.last_token != self._before.last_token:
-                raise Broken(f"request {key} was repeated, and carried out again: {command}")
+                raise Broken(f"request {key} was repeated, and applied again: {command}")
         self._outcomes[key] = text
 
     def _began(self, command: BeginClient, result: object) -> None:
@@ -122,11 +123,13 @@ class LockHistory:
             line = [one for one in self._before.lines.get(name, []) if one in lock.waiters or one in lock.holders]
             served = [ticket for ticket in line if ticket in lock.holders]
             if line[: len(served)] != served or any(one not in line for one in new if lock.waiters and line):
-                raise Broken(f"lock {name}: {new} were served, in line were {line}")
+                raise Broken(f"lock {name}: {new} were served, but the wait queue was {line}")
             if new and not all(lock.holders[one].shared for one in new):
                 until_us = self._closed.get(name, (0, Token(0)))[0]
                 if self._world.now_us < until_us:
-                    raise Broken(f"lock {name} is granted {until_us - self._world.now_us} us before its delay is over")
+                    raise Broken(
+                        f"lock {name} is granted {until_us - self._world.now_us} us before its delay has expired"
+                    )
         if any(token <= self._peak for token in fresh) or len(set(fresh)) != len(fresh):
             raise Broken(f"locks are granted under tokens {fresh}, {self._peak} was granted before")
         self._peak = max([self._peak, *fresh])
@@ -146,7 +149,7 @@ class LockHistory:
 
     def answered(self, client: ClientId, sequence: int, outcome: AnyOutcome) -> None:
         known = self._outcomes.get((client, sequence))
-        if known != repr(outcome):
+        if known is None or reword(known) != repr(outcome):
             raise Broken(f"client {client} is told {outcome} about request {sequence}, the log says {known}")
 
     def read(self, who: str, floor: int, answer: Keys) -> None:

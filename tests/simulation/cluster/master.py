@@ -126,10 +126,10 @@ class MasterStub:
         await self._master.barrier()
 
     async def transfer(self, slot: int) -> int:
-        raise AssertionError("not asked in the simulation")
+        raise AssertionError("not used in the simulation")
 
     async def member_info(self) -> MemberInfo:
-        raise AssertionError("not asked in the simulation")
+        raise AssertionError("not used in the simulation")
 
     cluster_info = member_info
 
@@ -288,7 +288,7 @@ class Master(Node):
         self.requests.not_leading("")
         waiting, self._waiting = self._waiting, {}
         for resume in waiting.values():
-            error = Unknown("leadership was lost; the request may or may not be carried out")
+            error = Unknown("leadership was lost; the request may or may not be executed")
             self.world.later(self, 0, lambda node, resume=resume, error=error: resume(error))
 
     # --- interface for `Requests` ------------------------------------------------------------------------------------
@@ -390,7 +390,7 @@ class Master(Node):
             heard_us = max(self._heard.get(command.session, 0), self._led_us)
             ttl_ms = self.world.cluster_settings.session.ttl_ms
             self.world.control.silent(self.name, f"session {command.session}", self.listened_us - heard_us, ttl_ms)
-            self.world.mark("lease ran out")
+            self.world.mark("lease expired")
         if isinstance(command, EndClient) and command.failed:
             heard_us = max(self._heard.get(command.client, 0), self._led_us)
             ttl_ms = self.world.cluster_settings.locks.ttl_ms
@@ -477,7 +477,7 @@ class Master(Node):
             session, worker = self.state.sessions.live[id], self.world.worker_of(directory)
             if not (worker.running and worker.life == session.pid):
                 self.leader.leases.follow(self.state.sessions.live, self.now())
-                self.leader.leases.give_up(id, "its process has ended")
+                self.leader.leases.give_up(id, "its process exited")
                 self.wake_tick()
 
         self.world.later(self, self.world.rng.randint(1, 20 * MS), look)

@@ -136,7 +136,7 @@ class Mutant:
 
 def finding(seed: int, profile: Profile) -> str | None:
     """Run a seed, and return its failure message or None."""
-    draw = Random(f"planted {seed}")
+    draw = Random(f"mutant {seed}")
     faults = profile.faults.some(draw, profile.always) if profile.swarm else profile.faults
     try:
         world = ControlWorld(

@@ -117,7 +117,7 @@ class Caller:
             return
         if self._world.now_us > call.ends_us:
             call.over = True
-            call.refused(Unavailable("nobody answered in time"))
+            call.refused(Unavailable("no response in time"))
             return
         call.tries += 1
         number, world, actor = call.tries, self._world, self._actor

@@ -91,7 +91,7 @@ class Outputs:
             if path in self._at:
                 raise Broken(f"{job} puts {old} back to {path}, where {self._at[path]} is")
             self._at[path] = old
-            self._mark("replaced output put back")
+            self._mark("replaced output restored")
         return "published" if job in self.published else "withdrawn"
 
     def clean_up(self, job: JobId) -> str:

@@ -43,11 +43,11 @@ class SimSinks:
             key = (one.job, one.sink, one.event)
             if self.is_fault_free or rng.random() < 0.7:
                 if key in self.told:
-                    master.world.mark("notice sent twice")
+                    master.world.mark("notification sent twice")
                 self.told.add(key)
                 problem = ""
             else:
-                problem = "answered 503"
+                problem = "HTTP status 503"
             if self.is_fault_free or rng.random() < 0.8:
                 try:
                     master.enter(RecordNotification(one.job, one.sink, one.event, problem))
@@ -60,4 +60,4 @@ class SimSinks:
             end = master.state.jobs[id].phase.removesuffix("_clean")
             for sink, events in self.wanted.items():
                 if end in events and (id, sink, end) not in self.told:
-                    raise Broken(f"{sink} was never told that {id} is {end}")
+                    raise Broken(f"{sink} was never notified that {id} is {end}")

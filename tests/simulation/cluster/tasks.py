@@ -257,7 +257,7 @@ class Run:
             return
         outcome = self._try(lambda: self._outputs.move_old(job.id, job.output, winners, replace=job.replace))
         if outcome == "refused":
-            self._world.mark("foreign output in the way")
+            self._world.mark("foreign output at the path")
             self._step(lambda: "refused")
         elif outcome:
             self._after(self._world.step_us(), lambda: self._step(self._publish))

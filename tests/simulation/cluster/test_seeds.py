@@ -11,8 +11,8 @@ SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "60"))
 ALL_SEEDS = 60  # Minimum number of seeds over which the rare events below are counted.
 RARE = (
     "message lost",
-    "message doubled",
-    "message overtaken",
+    "message duplicated",
+    "message reordered",
     "isolated",
     "one way isolated",
     "master crash",
@@ -26,35 +26,35 @@ RARE = (
     "worker disk wiped",
     "worker joined",
     "worker paused past its lease",
-    "lease ran out",
+    "lease expired",
     "leader changed during a commit",
-    "lost map output made again",
+    "lost map output recomputed",
     "part of a partition merged",
     "output left for the next step",
-    "lost output of a later step made again",
-    "asked what it holds",
+    "lost output of a later step recomputed",
+    "heartbeat requested",
     "proposed ahead",
     "late seal by a lost attempt",
     "first of two attempts finished",
     "second of two attempts finished",
-    "table written again",
+    "table rewritten",
     "graph committed: diamond",
     "graph committed: broadcast_join",
     "graph committed: two_outputs",
     "lost output of a shared parent recomputed",
     "block kept after a restart",
     "publication refused",
-    "foreign output in the way",
+    "foreign output at the path",
     "output moved aside",
     "lock user crash",
     "lock user pause",
     "lock session expired",
     "lock session lost",
     "lock in doubt",
-    "lock delay over",
+    "lock delay expired",
     "lock granted",
-    "lock taken by an operator",
-    "lock of a guard changed",
+    "lock force-released",
+    "external lock changed",
     "request repeated",
     "outcome of a request unknown",
     "linearizable read",
@@ -78,7 +78,7 @@ def test_random_runs_keep_invariants_and_every_job_ends() -> None:
     marks = play_seeds(play_control, range(FIRST, FIRST + SEEDS))
     if SEEDS >= ALL_SEEDS:
         rare = {what: marks[what] for what in RARE if marks[what] < 2}
-        assert not rare, f"hardly ever met in {SEEDS} seeds: {rare}"
+        assert not rare, f"rarely covered in {SEEDS} seeds: {rare}"
 
 
 RARE_ON_HOSTS = (
@@ -100,4 +100,4 @@ def test_jobs_on_separate_hosts_end_and_lose_no_output() -> None:
 
 def test_sinks_are_notified_of_every_job_end_despite_failovers() -> None:
     """A leader may fail between a sink's response and the log entry. Delivery must be at least once."""
-    assert play_seeds(play_notifications, range(FIRST, FIRST + 8))["notice sent twice"]
+    assert play_seeds(play_notifications, range(FIRST, FIRST + 8))["notification sent twice"]

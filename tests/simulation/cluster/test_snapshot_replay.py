@@ -44,7 +44,7 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
         done = point
         state.service.names.granted.clear()  # Transient; not part of the state.
         data = encoder.encode(state)
-        assert data == encode_state(state), f"kept bytes of tidy jobs are old at {point}"
+        assert data == encode_state(state), f"cached bytes of cleaned-up jobs are stale at {point}"
         restored = decode_state(data)
         check_state(restored)
         assert encode_state(restored) == data, f"not the same bytes at {point}"

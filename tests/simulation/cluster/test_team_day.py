@@ -10,4 +10,4 @@ def test_fair_sharing_holds_over_simulated_day() -> None:
     """Share drift and starvation may appear only after hours of load."""
     marks = TeamDay(1, jobs=2_000).run()
     rare = [what for what in ("leader", "worker lost", "share checked") if marks[what] < 20]
-    assert not rare, f"hardly ever met: {rare}"
+    assert not rare, f"rarely covered: {rare}"

@@ -328,7 +328,7 @@ class SimWorker(Actor):
             else:
                 self.perform(self.core.instruct(message))
                 if message.wants_heartbeat and self._beats:
-                    self.world.mark("asked what it holds")
+                    self.world.mark("heartbeat requested")
                     self._wake_heartbeat()
 
     # --- actions of the core -----------------------------------------------------------------------------------------
@@ -353,7 +353,7 @@ class SimWorker(Actor):
                     owner = BlockOwner(self.core.session, self.directory, self.name)
                     self._answers[requests_of(start)[0]] = outputs_here(start, source, owner)
                 if start.after:
-                    self.world.mark("follower begun")
+                    self.world.mark("chained attempt started")
                 self.later(self.world.rng.randint(0, 5 * MS), lambda: self._prepare(start))
             case todo.StartSlot(number, _):
                 self.slots[number] = Slot(number)

@@ -121,7 +121,7 @@ class ControlWorld(RaftWorld):
             return
         copies = 1
         if rng.random() < faults.duplicates:
-            self.mark("message doubled")
+            self.mark("message duplicated")
             copies = 2
         self._sent += 1
         number = self._sent
@@ -135,7 +135,7 @@ class ControlWorld(RaftWorld):
         if not target.running:
             return
         if number < self._arrived.get((sender, target.name), 0):
-            self.mark("message overtaken")
+            self.mark("message reordered")
         else:
             self._arrived[sender, target.name] = number
         if target.paused_since is not None:
@@ -389,7 +389,7 @@ class ControlWorld(RaftWorld):
         start_us = self.now_us
         if not self._run_until(bound_us, lambda: not self._unfinished()):
             raise Broken(f"{bound_us // MS} ms without faults, and still: {'; '.join(self._unfinished())}")
-        self.note(f"all is tidy after {(self.now_us - start_us) // MS} ms")
+        self.note(f"everything is cleaned up after {(self.now_us - start_us) // MS} ms")
         self.history.check_logs([node.engine for node in self.healthy()])
 
     def healthy(self) -> list[Master]:
@@ -419,22 +419,22 @@ class ControlWorld(RaftWorld):
             if held or worker.core.reports(1) or not worker.core.session:
                 waits.append(f"{worker.name} holds {held} in session {worker.core.session}")
             elif any(slot.run for slot in worker.slots.values()):
-                waits.append(f"{worker.name} runs in its slots what nobody waits for")
+                waits.append(f"{worker.name} runs orphaned attempts")
             elif worker.blocks and not waits:
                 waits.append(f"{worker.name} keeps blocks {sorted(worker.blocks)}")
-        waits += [f"{user.name} has not given back {user.held}" for user in self.users if not user.closed]
+        waits += [f"{user.name} has not released {user.held}" for user in self.users if not user.closed]
         healthy = self.healthy()
         if not waits and len({node.engine.applied_index for node in healthy}) > 1:
-            waits.append("the masters are not at one place")
+            waits.append("the masters are at different indexes")
         if not waits and len({state_bytes(node.state) for node in healthy}) > 1:
-            raise Broken("the masters are at one place, and their states differ")
+            raise Broken("the masters are at the same index, but their states differ")
         service = healthy[0].state.service
         if not waits and (service.names.locks or service.clients.live):
             waits.append(f"locks {service.names.locks}, sessions {service.clients.live}")
         if not waits and healthy[0].state.external_locks.locks:
-            waits.append(f"locks at guards {healthy[0].state.external_locks.locks}")
+            waits.append(f"external locks {healthy[0].state.external_locks.locks}")
         if not waits and healthy[0].state.outbox.pending:
-            waits.append(f"notices {healthy[0].state.outbox.pending}")
+            waits.append(f"notifications {healthy[0].state.outbox.pending}")
         if not waits:
             self.outputs.check_end()
             self.sinks.check_end(healthy[0])

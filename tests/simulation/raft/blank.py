@@ -52,11 +52,11 @@ class BlankStart:
         node.blank = None
         world.note(f"{node.member} has a new disk: {admission.name}")
         if admission is Admission.BOOTSTRAP:
-            world.mark("group begun by a new directory")
+            world.mark("group bootstrapped by a new directory")
             node.heard = {other: said.new for other, said in self._said.items()}
             node.found(world.members)
         else:
-            world.mark("came back blank, and joins")
+            world.mark("rejoined with an empty disk")
             node.successor = world.join()
 
 

@@ -170,7 +170,7 @@ class History:
         found = [decode_configuration(entry) for entry in tail if entry.kind == EntryKind.CONFIG]
         newest = found[-1] if found else self._configuration_at(engine.commit_index)
         if engine.membership.configuration != newest:
-            raise Broken(f"{engine.member} goes by {engine.membership}, its log says {newest}")
+            raise Broken(f"{engine.member} uses {engine.membership}, its log says {newest}")
 
     def _configuration_at(self, index: int) -> Configuration:
         return next(group for first, group in reversed(self.configurations) if first <= index)
@@ -257,7 +257,7 @@ class History:
                 same = [mine == yours for mine, yours in zip(its, theirs, strict=False)]
                 terms = [mine.term == yours.term for mine, yours in zip(its, theirs, strict=False)]
                 if True in terms and not all(same[: len(terms) - terms[::-1].index(True)]):
-                    raise Broken(f"the logs of {one} and {other} agree after a place where they differ")
+                    raise Broken(f"the logs of {one} and {other} match after an index where they differ")
 
 
 def entries_of(engine: Engine, first: int, last: int | None = None) -> list[Entry]:

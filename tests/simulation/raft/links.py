@@ -24,7 +24,7 @@ from jobrunner.raft.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.raft.core.messages import EntryKind, Member
 from jobrunner.raft.core.progress import majority
 from tests.simulation.raft.node import Node
-from tests.simulation.raft.plays import ONE_BY_ONE, begin_figure_8, leader_of
+from tests.simulation.raft.scenarios import ONE_BY_ONE, begin_figure_8, leader_of
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)

@@ -12,16 +12,17 @@ from dataclasses import dataclass
 import pytest
 
 from tests.simulation.raft import link_mutants as copies
-from tests.simulation.raft import links, plays
+from tests.simulation.raft import links, scenarios
 from tests.simulation.raft import membership_mutants as members
-from tests.simulation.raft import membership_plays as changes
+from tests.simulation.raft import membership_scenarios as changes
 from tests.simulation.raft import mutants as core
 from tests.simulation.raft import order_mutants as order
-from tests.simulation.raft.plays import Play
+from tests.simulation.raft.scenarios import Play
 
 PLAYS: tuple[Play, ...] = (
-    plays.play_hard, plays.play_failing, plays.play_lossy_leaders, plays.play_figure_8, plays.play_elections,
-    plays.play_reads, plays.play_reads_of_new_leaders, plays.play_snapshots, changes.play_changes,
+    scenarios.play_hard, scenarios.play_failing, scenarios.play_lossy_leaders, scenarios.play_figure_8,
+    scenarios.play_elections,
+    scenarios.play_reads, scenarios.play_reads_of_new_leaders, scenarios.play_snapshots, changes.play_changes,
     changes.play_overlapping_changes, changes.play_reverted_changes, changes.play_changes_while_cut_off,
     changes.play_lost_disks, changes.play_first_starts, links.play_links, links.play_copies, links.play_replaced_copies,
     links.play_last_holder, links.play_changing_links,
@@ -41,15 +42,15 @@ class Mutant:
 MUTANTS = {
     one.install.__name__: one
     for one in (
-        Mutant(core.vote_not_saved, plays.play_elections, "voted in term|two leaders"),
-        Mutant(core.ack_before_save, plays.play_hard, "have synced"),
-        Mutant(core.own_ack_before_save, plays.play_hard, "have synced"),
-        Mutant(core.commits_older_terms, plays.play_figure_8, "without the committed entry|another"),
-        Mutant(core.truncates_always, plays.play_hard),
-        Mutant(core.votes_for_any_log, plays.play_lossy_leaders, "without the committed entry"),
-        Mutant(core.any_reply_confirms, plays.play_reads, "serves a read"),
-        Mutant(core.reads_without_own_term, plays.play_reads_of_new_leaders, "serves a read"),
-        Mutant(core.trusts_what_it_reads, plays.play_failing),
+        Mutant(core.vote_not_saved, scenarios.play_elections, "voted in term|two leaders"),
+        Mutant(core.ack_before_save, scenarios.play_hard, "have synced"),
+        Mutant(core.own_ack_before_save, scenarios.play_hard, "have synced"),
+        Mutant(core.commits_older_terms, scenarios.play_figure_8, "without the committed entry|another"),
+        Mutant(core.truncates_always, scenarios.play_hard),
+        Mutant(core.votes_for_any_log, scenarios.play_lossy_leaders, "without the committed entry"),
+        Mutant(core.any_reply_confirms, scenarios.play_reads, "serves a read"),
+        Mutant(core.reads_without_own_term, scenarios.play_reads_of_new_leaders, "serves a read"),
+        Mutant(core.trusts_what_it_reads, scenarios.play_failing),
         Mutant(members.two_changes_at_once, changes.play_changes_while_cut_off),
         Mutant(members.change_before_own_term, changes.play_overlapping_changes, "without the committed entry"),
         Mutant(members.effective_on_commit, changes.play_changes),
@@ -69,16 +70,16 @@ MUTANTS = {
         Mutant(copies.learner_never_copies, links.play_changing_links, "no write succeeds"),
         Mutant(copies.only_known_members_are_donors, links.play_changing_links, "no write succeeds"),
         Mutant(copies.campaign_after_promotion_is_undone, links.play_changing_links, "is no voter"),
-        Mutant(order.half_is_enough, plays.play_elections, "has two leaders"),
-        Mutant(order.entry_before_not_compared, plays.play_lossy_leaders, "writes .* after one of term", first=2),
-        Mutant(order.commit_not_bounded_by_match, plays.play_lossy_leaders, "commits .*, another", first=2),
-        Mutant(order.state_not_installed, plays.play_snapshots, "two machines differ"),
-        Mutant(order.state_not_restored, plays.play_hard, "key .* is gone", first=3),
-        Mutant(order.log_cut_past_the_snapshot, plays.play_snapshots, "indexes out of order"),
-        Mutant(order.older_term_taken, plays.play_hard, "went back from term"),
-        Mutant(order.vote_forgotten, plays.play_hard, "had voted in term"),
-        Mutant(order.commit_index_not_checked, plays.play_hard, "went back from commit"),
-        Mutant(order.older_snapshot_installed, plays.play_snapshots, "went back from applied", first=13),
+        Mutant(order.half_is_enough, scenarios.play_elections, "has two leaders"),
+        Mutant(order.entry_before_not_compared, scenarios.play_lossy_leaders, "writes .* after one of term", first=2),
+        Mutant(order.commit_not_bounded_by_match, scenarios.play_lossy_leaders, "commits .*, another", first=2),
+        Mutant(order.state_not_installed, scenarios.play_snapshots, "two machines differ"),
+        Mutant(order.state_not_restored, scenarios.play_hard, "key .* is gone", first=3),
+        Mutant(order.log_cut_past_the_snapshot, scenarios.play_snapshots, "indexes out of order"),
+        Mutant(order.older_term_taken, scenarios.play_hard, "went back from term"),
+        Mutant(order.vote_forgotten, scenarios.play_hard, "had voted in term"),
+        Mutant(order.commit_index_not_checked, scenarios.play_hard, "went back from commit"),
+        Mutant(order.older_snapshot_installed, scenarios.play_snapshots, "went back from applied", first=13),
     )
 }
 

@@ -371,7 +371,7 @@ class Node:
     def _observe_members(self) -> None:
         index = self.engine.membership.index
         if index < self._config_index and self.engine.log.first_index <= index + 1:
-            self.world.mark("configuration taken back")
+            self.world.mark("configuration rolled back")
         self._config_index = index
 
     def _send(self, sends: tuple[Send, ...]) -> None:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from jobrunner.raft.core.membership import AddLearner
 from jobrunner.raft.core.messages import Member
 from tests.simulation.raft.node import Node
-from tests.simulation.raft.plays import ONE_BY_ONE, leader_of
+from tests.simulation.raft.scenarios import ONE_BY_ONE, leader_of
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 # Transferring a snapshot takes longer than the snapshot interval.

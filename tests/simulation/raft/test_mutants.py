@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tests.simulation.raft.mutation_report import INVARIANTS, MUTANTS, PLAYS, Mutant, finding
-from tests.simulation.raft.plays import Play
+from tests.simulation.raft.scenarios import Play
 
 SEEDS = 20
 UNCHANGED_SEEDS = 8
@@ -34,4 +34,4 @@ def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> 
 def test_each_invariant_is_violated_by_some_mutant(invariant: str) -> None:
     """A check that has never failed may be vacuous."""
     mutant = MUTANTS[INVARIANTS[invariant].__name__]
-    assert mutant.pattern, f"nobody says how {invariant} fails"
+    assert mutant.pattern, f"no expected failure for {invariant}"

@@ -6,7 +6,7 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.raft.core.messages import Member
 from tests.simulation.raft.node import Node
-from tests.simulation.raft.plays import ONE_BY_ONE
+from tests.simulation.raft.scenarios import ONE_BY_ONE
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 
@@ -49,7 +49,7 @@ def play_all_replaced_but_one(world: RaftWorld) -> None:
     world.run(500 * MS)
     fresh[1].crash(power=False)
     asleep.start()
-    assert world.run(5_000 * MS, lambda: fresh[0].leading_epoch > 0), "nobody leads"
+    assert world.run(5_000 * MS, lambda: fresh[0].leading_epoch > 0), "no leader"
     fresh[1].start()
     world.settle()
 
@@ -58,5 +58,5 @@ def test_member_replies_to_peer_missing_from_its_configuration(monkeypatch: pyte
     """Otherwise a live, connected majority stalls: the stale member can learn of its peers only from those peers."""
     play_all_replaced_but_one(RaftWorld(1, members=3, faults=Faults(), settings=ONE_BY_ONE))
     monkeypatch.setattr(RaftWorld, "answers_who_dials", False)
-    with pytest.raises(AssertionError, match=r"nobody leads|no progress"):
+    with pytest.raises(AssertionError, match=r"no leader|no progress"):
         play_all_replaced_but_one(RaftWorld(1, members=3, faults=Faults(), settings=ONE_BY_ONE))

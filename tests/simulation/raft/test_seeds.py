@@ -11,15 +11,15 @@ SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "200"))
 
 
 EXPECTED = (
-    "message lost", "message doubled", "message late", "links cut", "links cut one way",
+    "message lost", "message duplicated", "message delayed", "links cut", "links cut one way",
     "single links cut", "single links cut one way", "log copied from a voter", "connection broken",
     "power cut", "power cut between file operations", "process killed", "process stopped", "clock jumped",
     "sync stalled", "sync failed", "disk lost", "snapshot taken", "snapshot installed", "read served",
-    "transfer asked for", "transfer refused", "learner added", "learner promoted", "member removed", "leader removed",
-    "lost member removed", "came back blank, and joins", "removed member started",
+    "transfer requested", "transfer refused", "learner added", "learner promoted", "member removed", "leader removed",
+    "lost member removed", "rejoined with an empty disk", "removed member started",
     "refused: ChangePending", "refused: MemberBehind", "refused: QuorumAtRisk",
 )  # fmt: skip
-ONCE = "configuration taken back"  # Rare here. `play_overlapping_changes` triggers it reliably.
+ONCE = "configuration rolled back"  # Rare here. `play_overlapping_changes` triggers it reliably.
 
 
 @pytest.mark.timeout(300 + 5 * SEEDS)

@@ -150,11 +150,11 @@ class RaftWorld:
             return
         copies = 2 if self.rng.random() < self.faults.duplicates else 1
         if copies > 1:
-            self.mark("message doubled")
+            self.mark("message duplicated")
         for _ in range(copies):
             delay_us = self.rng.randint(*self.faults.delay_us)
             if self.rng.random() < self.faults.late:
-                self.mark("message late")
+                self.mark("message delayed")
                 delay_us = self.rng.randint(0, self.faults.late_us)
             self.at(delay_us, lambda: self._deliver(sender.member, to, message))
 
@@ -281,7 +281,7 @@ class RaftWorld:
                 except Refused:  # The target is a learner or was removed.
                     self.mark("transfer refused")
                     continue
-                self.mark("transfer asked for")
+                self.mark("transfer requested")
                 node.pump()
 
     def _fail_syncs_of_one(self) -> None:

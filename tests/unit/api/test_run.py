@@ -119,7 +119,7 @@ def test_cluster_error_keeps_and_reports_cluster_directory(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob
 ) -> None:
     """The masters' logs are needed for diagnosis."""
-    masters.fail_submit = Unavailable("nobody leads")
+    masters.fail_submit = Unavailable("no leader")
     with pytest.raises(Unavailable) as caught:
         run(preforked, built)
     assert str(preforked.cluster.directory) in caught.value.__notes__[0]
@@ -129,7 +129,7 @@ def test_cluster_error_keeps_and_reports_cluster_directory(
 def test_deleted_cluster_directory_is_reported(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:
     """If /tmp is emptied mid-run, the error must not blame the masters or point to deleted logs."""
     preforked.cluster.is_deleted = True
-    masters.fail_submit = Unavailable("nobody leads")
+    masters.fail_submit = Unavailable("no leader")
     with pytest.raises(Unavailable, match=f"{preforked.cluster.directory} was deleted"):
         run(preforked, built)
     assert not preforked.cluster.kept

@@ -75,7 +75,7 @@ def test_running_job_has_null_end_time_and_error() -> None:
     """Consumers check these fields for null."""
     running = job_view(status_of(JobState.RUNNING))
     assert (running.finished_at, running.error) == (None, None)
-    assert running.waiting_for == "a worker: none is alive"
+    assert running.waiting_for == "a worker: none is live"
 
 
 def test_cluster_json_matches_contract() -> None:
@@ -113,10 +113,10 @@ def test_text_output_matches_json() -> None:
     failed = text_of(status_of(JobState.FAILED))
     assert "1/3 (2 running, 1 failed)" in failed and "at byte 42 of /data/in.txt: ValueError: bad line" in failed
     assert progress_line(status_of(JobState.RUNNING)) == (
-        "running: map 1/3 (2 running, 1 failed); waiting for a worker: none is alive"
+        "running: map 1/3 (2 running, 1 failed); waiting for a worker: none is live"
     )
     assert all(part in end_line(status_of(JobState.COMMITTED)) for part in (JOB, "committed", "2.5 s", "/data/out"))
-    assert "master 1 leads (epoch 4)" in cluster_text(cluster_info())
+    assert "master 1 is the leader (epoch 4)" in cluster_text(cluster_info())
     assert jobs_text([]).split() == ["JOB", "STATE", "TASKS", "SUBMITTED", "USER", "NAME", "OUTPUT"]
 
 

@@ -327,7 +327,7 @@ def test_outage_reason_is_stable_and_omits_library_messages() -> None:
         )
     guard.problem = ExternalLockError("wrong password", is_final=True)
     (answer,) = holder.poll("1", locks(a="/out")).responses
-    assert (answer.detail, answer.is_final) == ("which refuses: wrong password", True)
+    assert (answer.detail, answer.is_final) == ("which rejects the request: wrong password", True)
 
 
 def test_killed_job_drops_lock_if_service_was_never_reached() -> None:

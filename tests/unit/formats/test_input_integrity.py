@@ -244,7 +244,7 @@ def test_http_index_has_partition_columns(server: str) -> None:
 @pytest.mark.parametrize("kind", ["cut", "silent-cut", "chunks-cut", "gzip-cut"])
 def test_truncated_download_raises(server: str, kind: str) -> None:
     write("a", TEXT)
-    with pytest.raises((OSError, BadCompression), match=r"cut short|truncated"):
+    with pytest.raises((OSError, BadCompression), match="truncated"):
         read(f"{server}/a?{kind}")
 
 
@@ -260,5 +260,5 @@ def test_http_errors_are_reported(server: str) -> None:
 
 def test_short_read_from_store_raises() -> None:
     write("a", TEXT)
-    with RangedFile(*open_filesystem("a"), len(TEXT) + 1) as file, pytest.raises(OSError, match="cut short"):
+    with RangedFile(*open_filesystem("a"), len(TEXT) + 1) as file, pytest.raises(OSError, match="truncated"):
         file.read()

@@ -52,7 +52,7 @@ def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: LockHarn
     assert isinstance(bench.ask(a, Acquire("x", False, True, 0), sequence=ticket), Granted)  # The cached response.
     assert "x" not in bench.service.names.locks
     bench.ask(a, Release("x", ticket), lowest=3)
-    with pytest.raises(Refused, match="given up"):
+    with pytest.raises(Refused, match="abandoned"):
         bench.ask(a, Acquire("x", False, True, 0), sequence=ticket, lowest=1)
     assert "x" not in bench.service.names.locks
 

@@ -112,8 +112,8 @@ def test_dead_process_expires_immediately_unless_lease_is_renewed() -> None:
     """Its tasks need not wait for the lease, but a heartbeat must override a false detection."""
     leases = Leases(5.0)
     leases.follow([SessionId(1)], 0.0)
-    leases.give_up(SessionId(1), "its process has ended")
-    assert leases.lost(0.1) == [(1, "its process has ended")]
+    leases.give_up(SessionId(1), "its process exited")
+    assert leases.lost(0.1) == [(1, "its process exited")]
     leases.renew(SessionId(1), 0.2)
     assert leases.lost(0.3) == []
 

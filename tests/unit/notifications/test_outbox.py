@@ -66,11 +66,11 @@ def test_exhausted_retries_appear_in_event_history_and_snapshots() -> None:
     encoder.encode(cluster.state)
     for _ in range(TRIES_MAX):
         assert waiting(cluster) == [("oncall", "committed")]
-        record(cluster, "oncall", "committed", "answered 503")
+        record(cluster, "oncall", "committed", "HTTP status 503")
     assert cluster.state.outbox.pending == {}
     assert cluster.state.outbox.given_up == {"oncall": 1}
     last = cluster.state.jobs[JOB].history.events()[-1]
-    assert (last.what, last.cause) == ("notice given up", "oncall: answered 503")
+    assert (last.what, last.cause) == ("notice given up", "oncall: HTTP status 503")
     assert encoder.encode(cluster.state) == encode_state(cluster.state)
 
 

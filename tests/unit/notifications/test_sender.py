@@ -138,7 +138,12 @@ def test_delivery_is_retried_with_backoff_then_dropped() -> None:
                 assert len(world.got) == tries, "not before its time"
                 world.time += 0.5
                 await world.until(lambda tries=tries: len(world.problems) > tries)  # type: ignore[misc]
-        assert world.problems == ["answered 503", "answered 302", "answered 400", *["answered 500"] * (TRIES_MAX - 3)]
+        assert world.problems == [
+            "HTTP status 503",
+            "HTTP status 302",
+            "HTTP status 400",
+            *["HTTP status 500"] * (TRIES_MAX - 3),
+        ]
         assert len({headers["webhook-id"] for headers, _ in world.got}) == 1, "the receiver knows repeats"
         assert (world.outbox.pending, world.outbox.given_up) == ({}, {"oncall": 1})
 

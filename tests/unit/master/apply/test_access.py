@@ -182,7 +182,7 @@ def test_job_waits_without_workers_and_runs_once_one_has_access() -> None:
     cluster.begin(access_timeout_ms=0)
     for _ in range(20):
         cluster.step()
-    assert cluster.status.waiting_for == "a worker: none is alive"
+    assert cluster.status.waiting_for == "a worker: none is live"
     cluster.start(0)
     assert cluster.to_end().state is JobState.COMMITTED
 
@@ -473,7 +473,7 @@ def test_announced_losses_are_not_charged(how: str) -> None:
 
     def announce(number: int) -> None:
         if how == "stop":
-            cluster.propose(LeaveSession(cluster.sessions[number], "it was told to stop"))
+            cluster.propose(LeaveSession(cluster.sessions[number], "it was shut down"))
             return
         cluster.propose(DrainWorkers([cluster.sessions[number]], True, "preempted"))
         cluster.start(number)
@@ -490,7 +490,7 @@ def test_task_that_triggers_sigterm_eventually_fails_job() -> None:
     for _ in range(400):
         cluster.step(but=lambda start: start.kind is TaskKind.MAP)
         if cluster.running("map"):
-            cluster.propose(LeaveSession(cluster.sessions[0], "it was told to stop"))
+            cluster.propose(LeaveSession(cluster.sessions[0], "it was shut down"))
             cluster.start(0)
     error = cluster.status.error
     assert error is not None and error.kind == "lost_worker"

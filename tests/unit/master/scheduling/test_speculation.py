@@ -123,7 +123,11 @@ def test_overtaken_worker_is_temporarily_avoided(race: tuple[FakeCluster, Sessio
     assert len(masters.running("reduce")) == 2 and slow not in dict(masters.running("reduce"))
     infos = worker_infos(masters.state, set(), masters.leader.health.reasons(masters.now))
     (avoided,) = [info for info in infos if info.state == "avoided"]
-    assert avoided.id == 0 and "another worker overtook it at" in avoided.reason and "60 s" in avoided.reason
+    assert (
+        avoided.id == 0
+        and "a speculative attempt on another worker beat it at" in avoided.reason
+        and "60 s" in avoided.reason
+    )
     masters.now += 61
     masters.tick()
     assert not masters.leader.health.is_avoided(slow)

@@ -69,4 +69,4 @@ def test_slow_worker_stays_avoided_for_next_job() -> None:
     """Each job would otherwise have to rediscover it."""
     cluster = TimedCluster(4, slowdown=10)
     cluster.run_for(16, 4)
-    assert [info for info in cluster.leader.health.reasons(cluster.now).values() if "overtook" in info], JOB
+    assert [info for info in cluster.leader.health.reasons(cluster.now).values() if "speculative attempt" in info], JOB

@@ -185,7 +185,7 @@ def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster
     cluster.leader.tick(cluster.state, cluster.now)
     cluster.now += 0.4
     assert cluster.leader.tick(cluster.state, cluster.now)[0]  # Proposed but not applied.
-    with pytest.raises(Unavailable, match="being decided"):
+    with pytest.raises(Unavailable, match="is expiring"):
         run(front.ask(KeepAlive(a, [])))
 
 

@@ -54,7 +54,7 @@ def test_task_history_includes_current_wait_reason(cluster: FakeCluster) -> None
     """Without a reason, a waiting task looks like a fault."""
     start_job(cluster, maps=2, reduces=1)
     now = job_history(cluster.state, GetHistory(JOB, TaskId(JOB, REDUCE, 0))).now
-    assert now == "waits for all of map: 0 of 2 are done"
+    assert now == "waiting for all of map: 0 of 2 are done"
     assert "assigned to worker" in job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 0))).now
     with pytest.raises(Refused, match="no task"):
         job_history(cluster.state, GetHistory(JOB, TaskId(JOB, MAP, 9)))
@@ -97,7 +97,9 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
     assert "map/0/0 exception" in text and "ValueError: boo" in text
     assert history_view("x", result).now == "ended: exception"
     unknown = AttemptId(JOB, MAP, 0, 7)
-    assert "nothing is known" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
+    assert (
+        "this attempt is unknown" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
+    )
 
 
 def test_lock_history_includes_reason_for_forced_release() -> None:
@@ -108,6 +110,6 @@ def test_lock_history_includes_reason_for_forced_release() -> None:
         4000,
     )  # fmt: skip
     text = lock_history_text("a/b", found)
-    assert "took it from old@there (token 7): host is gone" in text
+    assert "force-released from old@there (token 7): host is gone" in text
     assert "held (exclusive, token 9) by me@here, for 3.0 s" in text and "now: exclusive" in text
     assert lock_history_text("a", found) == "lock a\nnow: free"

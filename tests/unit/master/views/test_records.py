@@ -147,7 +147,7 @@ def test_event_log_records_worker_joins_and_losses_with_cause(cluster: FakeClust
     assert [(event.who, event.what, event.cause) for event in found.events] == [
         ("worker 0 (w0)", "joined", ""),
         ("worker 0 (w0)", "draining", "new kernel"),
-        ("worker 0 (w0)", "working again", ""),
+        ("worker 0 (w0)", "resumed", ""),
         ("worker 0 (w0)", "lost", "no heartbeat for 5 s"),
     ]
     assert [event.number for event in cluster_events(cluster.state, GetClusterEvents(after=3)).events] == [4]
@@ -160,7 +160,9 @@ def test_leader_records_its_election_once(cluster: FakeCluster) -> None:  # noqa
     cluster.leader = Controller(cluster.leader.epoch, 0.0, limits)
     cluster.tick()
     cluster.tick()
-    assert [(event.who, event.what) for event in cluster.state.event_log.events] == [("master 1 (h:1)", "leads")]
+    assert [(event.who, event.what) for event in cluster.state.event_log.events] == [
+        ("master 1 (h:1)", "became leader")
+    ]
 
 
 def test_event_log_records_membership_changes() -> None:

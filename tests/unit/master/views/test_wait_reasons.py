@@ -40,7 +40,7 @@ def fail_commit_task(cluster: FakeCluster, message: str) -> None:  # noqa: F811
 def test_reason_reports_missing_workers(cluster: FakeCluster) -> None:  # noqa: F811
     """The job would otherwise just look slow."""
     cluster.submit()
-    assert reason(cluster) == WaitReason("a worker: none is alive", 1000)
+    assert reason(cluster) == WaitReason("a worker: none is live", 1000)
     session = cluster.register(0)
     cluster.propose(DrainWorkers([session], True, ""))
     assert reason(cluster) == WaitReason("a worker: all are draining", 1000)
@@ -64,7 +64,7 @@ def test_reason_names_job_that_holds_slots(cluster: FakeCluster) -> None:  # noq
     tick_twice(cluster)
     assert cluster.state.jobs[OTHER].phase == JobPhase.RUNNING
     assert reason(cluster, OTHER) == WaitReason("a slot", 1000, "wc uses 2 of 2", (JobAhead(JOB, "wc", 2),))
-    assert reason(cluster).text == "map: 0 of 4 done, 2 running, 2 waiting for a slot; reduce: waits for map"
+    assert reason(cluster).text == "map: 0 of 4 done, 2 running, 2 waiting for a slot; reduce: waiting for map"
     status = job_status(cluster.state, cluster.state.jobs[OTHER])
     assert (status.waiting_for, status.waiting_since_ms, status.waiting_behind) == ("a slot", 1000, "wc uses 2 of 2")
 
@@ -97,7 +97,7 @@ def test_reason_reports_lost_map_output(cluster: FakeCluster) -> None:  # noqa: 
     cluster.propose(EndSession(SessionId(sessions[0]), "gone"))
     assert reason(cluster).text == "a slot"
     tick_twice(cluster)
-    assert "reduce: waits for map" in reason(cluster).text
+    assert "reduce: waiting for map" in reason(cluster).text
 
 
 def test_reason_reports_missing_quorum(cluster: FakeCluster) -> None:  # noqa: F811

@@ -69,7 +69,7 @@ def test_chained_attempts_are_dropped_if_predecessor_has_no_result() -> None:
 
 
 def test_chained_attempt_with_unknown_predecessor_is_rejected() -> None:
-    """It would wait forever. The next heartbeat shows the leader that the worker does not have it."""
+    """It would wait forever. The next heartbeat shows the leader that the worker does not hold it."""
     worker, (_, map, *_) = Worker(), chain()
     assert isinstance(worker.instruct(map)[0], todo.Refuse)
     assert not worker.core.held()

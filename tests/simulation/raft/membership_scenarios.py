@@ -7,7 +7,7 @@ from jobrunner.raft.core.membership import AddLearner, Promote, Remove
 from jobrunner.raft.core.messages import Member
 from jobrunner.raft.core.roles import Leader
 from tests.simulation.raft.node import Node
-from tests.simulation.raft.plays import ONE_BY_ONE, leader_of
+from tests.simulation.raft.scenarios import ONE_BY_ONE, leader_of
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 CHANGING = Faults(loss=0.05, cuts=8, crashes=1)

@@ -1,6 +1,6 @@
 """Benchmark of the web UI against Spark's: the time from click to render in Chromium for a job with many tasks.
 
-    python -m tests.benchmarks.page [--tasks 10000] [--rounds 5] [--spark PYTHON]
+    python -m tests.benchmarks.web_ui [--tasks 10000] [--rounds 5] [--spark PYTHON]
 
 PYTHON is an interpreter with PySpark, for Spark's history server, which needs Java. The first round is reported
 separately, because it includes the servers' compilation and cache warm-up.

@@ -145,7 +145,7 @@ def leader_of(world: RaftWorld, among: set[MemberId] | None = None) -> Node:
         found[:] = [node for node in leaders if isinstance(node.engine.role, Leader)]
         return bool(found)
 
-    assert leads() or world.run(5_000 * MS, leads), "nobody leads"
+    assert leads() or world.run(5_000 * MS, leads), "no leader"
     return max(found, key=lambda node: node.engine.term)
 
 

@@ -1,6 +1,6 @@
 """Benchmark of web UI overhead: no-op tasks, alternately with and without simulated viewers.
 
-    python -m tests.benchmarks.watched [--tasks 10000] [--rounds 3] [--readers 10]
+    python -m tests.benchmarks.web_ui_overhead [--tasks 10000] [--rounds 3] [--readers 10]
 
 Each reader sends the requests of the running job's page and consumes the event stream, as jobrunner/web/static/app.js
 and job.js do. Nothing is rendered. CPU time covers masters, workers and tasks, and is much less sensitive to machine

@@ -1,4 +1,4 @@
-"""Screenshots for docs/web.md, taken from a real cluster: `python -m tests.integration.browser.pictures`.
+"""Screenshots for docs/web.md, taken from a real cluster: `python -m tests.integration.browser.screenshots`.
 
 The jobs sleep instead of computing, so the screenshots look the same on any machine. The font is Inter, if installed.
 """
@@ -16,7 +16,7 @@ from tests.integration.browser.conftest import CHROMIUM, SETTINGS
 from tests.integration.browser.jobs import write_input
 
 # Examples use docs/ as input, and jobs skip paths with such a name.
-PICTURES = Path(__file__).parents[3] / "docs" / "_pictures"
+PICTURES = Path(__file__).parents[3] / "docs" / "_images"
 FONT = """<match target="pattern"><test name="family" qual="any"><string>{}</string></test>
 <edit name="family" mode="prepend" binding="strong"><string>Inter</string></edit></match>"""
 FONTS = f"""<?xml version="1.0"?><!DOCTYPE fontconfig SYSTEM "fonts.dtd">

@@ -1,6 +1,6 @@
 """Benchmark of write unavailability under partial partitions, against etcd and ZooKeeper.
 
-    python -m tests.benchmarks.half_broken_network [--rounds 3] [--before TREE] [--only NAMES] [--dir DATA]
+    python -m tests.benchmarks.partial_partitions [--rounds 3] [--before TREE] [--only NAMES] [--dir DATA]
 
 Each server runs in its own network namespace, which requires root and `ip`. A cut link silently drops every packet. The
 scenarios are from the Omni-Paxos paper (EuroSys 2023):
@@ -286,7 +286,7 @@ def wait_for_leader(service: Service, directory: Path, servers: int) -> int:
             if (found := service.leader(directory, servers)) is not None:
                 return found
         time.sleep(0.1)
-    raise SystemExit(f"{service.name}: nobody leads; see {directory}")
+    raise SystemExit(f"{service.name}: no leader; see {directory}")
 
 
 def measure(service: Service, case: str, chance: random.Random, base: Path) -> tuple[float, float]:

@@ -1,6 +1,6 @@
 """Benchmark of queries to the leader with a very large job: event loop CPU time and response size.
 
-    python -m tests.benchmarks.questions [--tasks 1000000] [--workers 1000] [--jobs 500] [--rounds 5]
+    python -m tests.benchmarks.queries [--tasks 1000000] [--workers 1000] [--jobs 500] [--rounds 5]
 
 The job has equal numbers of maps (all done) and reduces (half done). A leader that is unresponsive for half a second
 triggers an election, so no response may take more than 5 ms. Each result is the best of several rounds.
