@@ -24,8 +24,10 @@ class Job(JobDefinition):
     map, reduce, combine, partition, sort_values: See Step.
     name:          Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
     input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl" or "parquet", each record as a
-                   dict. See also Text, Csv, JsonLines, Parquet and SequenceFile.
-    output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet" or "arrow".
+                   dict. See also Text, Csv, JsonLines, Parquet and SequenceFile. For other data, subclass
+                   FileInputFormat or InputFormat.
+    output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", or an instance of
+                   a subclass of OutputFormat.
     steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
                    previous one; each of its tasks reads one part, in key order.
     inputs:        A list of Input: fixed inputs, each with its own format or map function.

@@ -135,6 +135,9 @@ class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return CsvWriter(stream, self.delimiter)
 
+    def reader(self) -> Csv:
+        return Csv(delimiter=self.delimiter, header=False)
+
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         return _csv_pairs(part.blocks(), recorded_types(part))
 

@@ -49,7 +49,7 @@ _FOREIGN = (  # Magic numbers of binary formats.
     (b"SEQ\x06", "a Hadoop SequenceFile", 'input_format = "sequence" reads it'),
     (b"PAR1\x15", "a Parquet file", 'input_format = "parquet" reads it'),
     (b"ARROW1\x00\x00", "an Arrow file", "convert it to Parquet"),
-    (b"Obj\x01", "an Avro file", "convert it to Parquet"),
+    (b"Obj\x01", "an Avro file", "read it with a custom format, as in examples/avro_format.py"),
     (b"SQLite format 3\x00", "an SQLite database", "export its tables"),
     (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", "save it as CSV"),
     (b"\x89PNG\r\n\x1a\n", "an image", "use text input"),

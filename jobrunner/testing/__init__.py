@@ -10,25 +10,30 @@
         handle = cluster.client.submit(job, input="books/", output=tmp_path / "counts")
         cluster.kill_leader()
         handle.wait()
+
+`check_input_format` and `check_output_format` test a custom format.
 """
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from jobrunner.testing.format_contract import check_input_format, check_output_format
     from jobrunner.testing.inline import run_inline
     from jobrunner.testing.local import LocalCluster
 
-__all__ = ["LocalCluster", "run_inline"]
+__all__ = ["LocalCluster", "check_input_format", "check_output_format", "run_inline"]
+
+_HOME = {
+    "LocalCluster": "local",
+    "check_input_format": "format_contract",
+    "check_output_format": "format_contract",
+    "run_inline": "inline",
+}
 
 
 def __getattr__(name: str) -> Any:
     """Import lazily, so that tests using only `run_inline` do not load the cluster code."""
-    if name == "LocalCluster":
-        from jobrunner.testing.local import LocalCluster
-
-        return LocalCluster
-    if name == "run_inline":
-        from jobrunner.testing.inline import run_inline
-
-        return run_inline
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name not in _HOME:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_HOME[name]}"), name)

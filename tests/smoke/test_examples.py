@@ -69,6 +69,7 @@ def test_top_words_are_found_in_two_steps(tmp_path: Path) -> None:
 # Expected output of the commands in each example's header: the line count and some sample lines.
 PRINTED = {
     "access_log.py": (4, ["200\t24520", "201\t64", "304\t0", "404\t300"]),
+    "avro_format.py": (46, ['{"key": "a", "value": 4}']),
     "fails_on_purpose.py": (0, []),
     "grep.py": (2, []),
     "inverted_index.py": (42, ["a\thumpty.txt jack.txt mary.txt", "jill\tjack.txt"]),
@@ -93,6 +94,8 @@ def test_commands_in_example_header_work(
     example: Path, cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Uses a running cluster, which is faster but needs an explicit output path."""
+    if example.name == "avro_format.py":
+        pytest.importorskip("fastavro")
     monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))
     monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(cluster.directory / "token"))
     docstring = ast.get_docstring(ast.parse(example.read_text())) or ""

@@ -1,0 +1,205 @@
+"""The contract of input and output formats, as checks that a test can call. Every built-in format passes them.
+
+The checks use the same entry points as tasks. They raise AssertionError for a violation, and propagate errors that the
+format raises on valid data.
+"""
+
+import io
+import json
+import os
+import pickle
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import deepcopy
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
+from jobrunner.formats.outputs import OutputFormat, PartWriter, StoredPart, writing
+from jobrunner.formats.registry import input_format, output_format
+from jobrunner.formats.values.batches import NoColumns
+from jobrunner.planner.code_bundle import pickle_code
+from jobrunner.spec.plan_values import InputFile, OutputPlan
+from jobrunner.storage.filesystem import stat_input
+
+_OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
+_BOUNDARIES_MAX = 2  # A file can end cleanly before or after a separator, such as a sync marker.
+
+
+def check_input_format(
+    format: InputFormat | str,
+    source: str | os.PathLike[str],
+    *,
+    expected: Iterable[Any] | None = None,
+    detects_truncation: bool = True,
+) -> None:
+    """Check an input format against a small sample. Raises AssertionError.
+
+    The format must survive pickling, and produce the same records on every read, as many rows for a `@batch` function,
+    and the same records wherever the split boundaries fall. A truncated file must raise an exception, unless it ends
+    between two records. Every offset is tried in a file of up to 2 KiB, and evenly spaced ones in a larger file.
+
+    source:             A local file with several records or blocks. If the format does not read files, its input URL.
+    expected:           The records that the format must produce.
+    detects_truncation: False if a truncated record looks like a complete one, as a line of text does.
+    """
+    format, url = pickle.loads(pickle_code(input_format(format))), os.fspath(source)
+    assert isinstance(format, InputFormat)
+    records = _read(format, url)
+    _require(bool(records), f"{url} has no records, so it cannot test the format")
+    _require_same(records, records if expected is None else list(expected), "the records are not the expected ones")
+    _require_same(_read(format, url), records, "a second read gives other records")
+    try:
+        rows = sum(map(len, _read(format, url, batches=True)))
+        _require(rows == len(records), f"a @batch function receives {rows} rows for {len(records)} records")
+    except NoColumns:  # Such a job is rejected with a clear message.
+        pass
+    if not isinstance(format, FileInputFormat):
+        return
+    file = stat_input(url)
+    if not format.check_files([file], ReadContext()):
+        for offset in _offsets(file.bytes):
+            _require_same(
+                _read(format, url, [offset]), records, f"a split boundary at byte {offset} changes the records"
+            )
+        for size in (7, 64):  # Ranges in which no record starts, and ranges that have two boundaries.
+            split = _read(format, url, range(0, file.bytes, max(size, file.bytes // _OFFSETS_MAX)))
+            _require_same(split, records, "small splits change the records")
+    if detects_truncation:
+        with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
+            copy = Path(directory, Path(url).name)
+
+            def read(data: bytes) -> list[Any]:
+                copy.write_bytes(data)
+                return _read(format, str(copy))
+
+            _check_truncation(Path(url).read_bytes(), read)
+
+
+def check_output_format(
+    format: OutputFormat | str,
+    pairs: Iterable[tuple[Any, Any]],
+    *,
+    expected: Iterable[Any] | None = None,
+    reader: FileInputFormat | None = None,
+    detects_truncation: bool = True,
+) -> None:
+    """Check that an output format round-trips a few pairs. Raises AssertionError.
+
+    The format must survive pickling, count its pairs, and write a readable part even without pairs. The result must not
+    change if the job reuses a list or dict for several values, or passes columns. The part is then checked as by
+    `check_input_format`.
+
+    expected:           The records that reading the part must produce. By default, the pairs themselves.
+    reader:             The format that reads the part. By default, it is read as `open_output` does.
+    detects_truncation: As in `check_input_format`.
+    """
+    format, pairs = pickle.loads(pickle_code(output_format(format))), list(pairs)
+    assert isinstance(format, OutputFormat)
+    _require(bool(pairs), "there are no pairs, so the format cannot be tested")
+    records = pairs if expected is None else list(expected)
+    with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
+        part = _Part(format, reader, Path(directory, f"part-00000{format.extension}"))
+        _require_same(part.round_trip(0, lambda writer: None), [], "a part without pairs has records")
+        reused = part.round_trip(len(pairs), lambda writer: writer.write_pairs(_reusing(pairs)))
+        columns = part.round_trip(len(pairs), lambda writer: _write_columns(writer, pairs))
+        plain = part.round_trip(len(pairs), lambda writer: writer.write_pairs(pairs))
+        _require_same(plain, records, "the part does not have the expected records")
+        _require_same(reused, records, "the writer keeps values that the job modifies later")
+        _require_same(columns, records, "write_columns() writes other records than write()")
+        if reader := reader or format.reader():
+            check_input_format(reader, part.path, detects_truncation=detects_truncation)
+        elif detects_truncation:
+            _check_truncation(part.path.read_bytes(), part.read)
+
+
+class _Part:
+    """A part file that is written and read repeatedly."""
+
+    def __init__(self, format: OutputFormat, reader: FileInputFormat | None, path: Path) -> None:
+        self.path = path
+        self._format, self._reader = format, reader
+        self._types: list[Any] = []
+
+    def round_trip(self, count: int, write: Callable[[PartWriter], None]) -> list[Any]:
+        file = io.BytesIO()
+        with writing(OutputPlan("", "error", self._format, self._format.extension), file) as writer:
+            write(writer)
+        _require(writer.records == count, f"the writer counted {writer.records} of {count} pairs")
+        self._types = json.loads(writer.stats.schema or writer.stats.types or "[]")
+        return self.read(file.getvalue()) if count or file.tell() else []  # Empty files are never opened.
+
+    def read(self, data: bytes) -> list[Any]:
+        self.path.write_bytes(data)
+        if self._reader is not None:
+            return _read(self._reader, str(self.path))
+        file = InputFile(str(self.path), len(data), -1)
+        part = StoredPart(self.path.name, file, self._types, lambda: iter([data]), lambda: io.BytesIO(data))
+        return list(self._format.read_back(part))
+
+
+def _reusing(pairs: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+    """Yield the pairs, and clear each list or dict value once the writer asks for the next pair."""
+    for key, value in deepcopy(pairs):
+        yield key, value
+        if type(value) in (list, dict):
+            value.clear()
+
+
+def _write_columns(writer: PartWriter, pairs: list[tuple[Any, Any]]) -> None:
+    """Write pairs as a reduce task does: as columns if they have plain types and the writer accepts them."""
+    columns = list(zip(*pairs, strict=True))
+    is_plain = all(set(map(type, column)) in ({str}, {bytes}, {int}, {float}) for column in columns)
+    is_plain = is_plain and all(abs(value) < 1 << 63 for column in columns for value in column if type(value) is int)
+    if not (is_plain and writer.write_columns(*map(pa.array, columns))):
+        writer.write_pairs(pairs)
+
+
+def _read(format: InputFormat, url: str, boundaries: Iterable[int] = (), *, batches: bool = False) -> list[Any]:
+    """Return all records, or all batches, of the splits with these boundaries."""
+    context = ReadContext(batches=batches)
+    if isinstance(format, FileInputFormat):
+        file = stat_input(url)
+        ranges = pairwise(sorted({0, *boundaries, file.bytes}))
+        readers = [open_range(format, ByteRange(file, start, end, context)) for start, end in ranges]
+    else:
+        readers = [open_split(format, split, context) for split in format.splits([url], context)]
+    if batches:
+        return [batch for reader in readers for batch in reader.batches()]
+    return [record for reader in readers for records in reader for record in records]
+
+
+def _check_truncation(data: bytes, read: Callable[[bytes], list[Any]]) -> None:
+    """Check that each prefix raises, or has a prefix of the records and ends between two of them."""
+    records, clean_ends = read(data), Counter[int]()
+    for size in _offsets(len(data)):
+        try:
+            some = read(data[:size])
+        except Exception:  # Any exception fails the task.
+            continue
+        _require_same(some, records[: len(some)], f"truncating the file to {size} bytes changes a record")
+        clean_ends[len(some)] += not data[size - 1 : size].isspace()
+        _require(
+            clean_ends[len(some)] <= _BOUNDARIES_MAX,
+            f"truncating the file to {size} bytes raises no error: an incomplete record is dropped",
+        )
+
+
+def _offsets(size: int) -> range:
+    return range(1, size, -(-size // _OFFSETS_MAX) or 1)
+
+
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise AssertionError(message)
+
+
+def _require_same(found: Sequence[Any], wanted: Sequence[Any], message: str) -> None:
+    for index, (one, other) in enumerate(zip(found, wanted, strict=False)):
+        if one != other and repr(one) != repr(other):  # NaN differs from itself.
+            raise AssertionError(f"{message}: record {index} is {one!r:.200}, expected {other!r:.200}")
+    _require(len(found) == len(wanted), f"{message}: found {len(found)} records, expected {len(wanted)}")
