@@ -22,7 +22,7 @@ from jobrunner.ids import AttemptId, JobId, StageName
 from jobrunner.runtime.inputs import MapInput, split_info
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
-from jobrunner.shuffle.map_side.batch_rows import encode_column, table_chunks
+from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.spec.plan_values import InputPlan, Piece
 from jobrunner.storage.listing import Listing
@@ -161,7 +161,7 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
         if source.function.batch:
             for table in source.tables():
                 for keys, _ in table_chunks(table, bytes_max=1 << 24, keys_only="value" not in table.schema.names):
-                    yield from encode_column(keys).to_pylist()
+                    yield from column_keys(keys).encoded.to_pylist()
             return
         for pairs in chunks(source.results()):
             yield from map(encode_key, counted_keys(pairs) if source.function.counted else unzip(pairs)[0])

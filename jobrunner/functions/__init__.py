@@ -6,5 +6,5 @@ context         `task()`, `counter()` and `param()`
 total_order     range partitioning
 keys            the order-preserving key encoding
 user_function   invocation of user functions and validation of their results
-local_classes   pickling of classes that cannot be imported by name
+pickling        pickling of keys and values as rows
 """

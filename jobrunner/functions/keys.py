@@ -1,21 +1,20 @@
-"""Order-preserving key encoding: encoded keys sort bytewise in key order.
+"""The canonical key encoding: equal keys have the same bytes, and the bytes sort in key order.
 
-    encoded key = tag (1 byte) + body       tag order: None bool int float Decimal str bytes date datetime tuple
+    encoded key = tag (1 byte) + body       tag order: None, number, str, bytes, date, naive and aware datetime, tuple
 
-Grouping, sorting and hashing use these bytes, never Python's `==`, `<` or `hash()`, so `True`, `1`, `1.0` and `"1"` are
-four distinct keys. Within a type, the order is:
+Grouping, sorting and hashing use these bytes. Two keys are equal if they are one key in a dict, or if both are NaN:
 
-- int and float: by value. -0.0 is the same key as 0.0. All NaNs are one key, which sorts after inf.
-- Decimal: by value, then exponent, so 1.00 and 1.0 are distinct keys in that order. -0 sorts before 0. All quiet NaNs
-  are one key, which sorts last.
-- str: by code point, including lone surrogates. bytes: bytewise.
-- datetime: naive values first, by wall-clock time, then aware values by instant and offset. Named zones are decoded as
-  fixed offsets.
-- tuple: lexicographically, so a prefix sorts before any longer tuple.
+- Numbers (bool, int, float, Decimal, Fraction) compare by exact value, across types. NaN sorts after infinity.
+- str compares by code point, including lone surrogates, and bytes bytewise.
+- Aware datetimes compare by instant. As in Python, a local time that a zone repeats or skips is equal only to the same
+  local time in that zone, whatever its `fold` (PEP 495).
+- Tuples compare lexicographically, so a prefix sorts before any longer tuple.
 
-Instances of str, int and float subclasses, such as IntEnum or numpy.float64, are encoded as the plain value. A numpy
-scalar is encoded as the equal Python value, and a pandas.Timestamp without nanoseconds as a datetime. Other types and
-subclasses are rejected, because they would not round-trip.
+An instance of a subclass, such as an IntEnum or a named tuple, is encoded as the equal built-in value, and so are numpy
+scalars and pandas timestamps. Other types are rejected, as are subclasses that define their own equality.
+
+The encoding discards types and zones, so only the types in DECODABLE can be recovered from it. The shuffle stores a
+pickle beside any other key.
 
 A str is encoded as the byte 0x06 followed by its UTF-8, so joining strings with "\\x06" encodes a whole list at once.
 """
@@ -26,6 +25,11 @@ from array import array
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
+from fractions import Fraction
+from functools import lru_cache
+from itertools import chain, repeat
+from operator import attrgetter, floordiv, ne, sub
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -35,17 +39,21 @@ import pyarrow.compute as pc
 from jobrunner.arrow import NoPythonValue, binary_column, binary_scalar, from_numpy, number_column
 from jobrunner.errors import TaskError
 
-_NONE, _BOOL, _INT, _FLOAT, _DECIMAL = b"\x01", b"\x02", b"\x03", b"\x04", b"\x05"
-_STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = b"\x06", b"\x07", b"\x08", b"\x09", b"\x0a", b"\x0b"
+DECODABLE = frozenset({NoneType, int, str, bytes})
 
-_STR_TAG = _STR.decode()  # Separator for joining str keys.
+_NONE, _NUMBER, _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = (bytes([tag]) for tag in (1, 3, 6, 7, 8, 9, 10, 11))
+_INT64 = _NUMBER + b"\x80"
+_MINUS_INFINITY, _INFINITY, _NAN = _NUMBER + b"\x7e", _NUMBER + b"\x82", _NUMBER + b"\x83"
+_MORE = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
+
+_STR_TAG = _STR.decode()
 _BIG = struct.Struct(">Q")
 _TOP = 1 << 63
-_FULL = (1 << 64) - 1
-_EPOCH = datetime(1, 1, 1)
+_EPOCH, _UTC_EPOCH = datetime(1, 1, 1), datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
-_NAN_BITS = 0x7FF8000000000000
+_EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
+_FEW_KEYS = 32  # Fewer keys are encoded one by one, which avoids the fixed cost of array operations.
 
 
 class UnsupportedKey(TaskError):
@@ -56,76 +64,92 @@ def _unsupported(key: object, why: str = "") -> UnsupportedKey:
     kind = f"{type(key).__module__}.{type(key).__qualname__}".removeprefix("builtins.")
     text = repr(key)
     shown = text if len(text) <= 200 else text[:200] + "..."
-    allowed = "None, bool, int, float, str, bytes, date, datetime, Decimal and tuples of these"
+    allowed = "None, bool, int, float, Decimal, Fraction, str, bytes, date, datetime and tuples of these"
     return UnsupportedKey(f"key {shown} of type {kind}{why} (keys are {allowed})", value=shown, kind=kind)
 
 
-def encode_key(key: object) -> bytes:
-    """Encode one key. Raises UnsupportedKey naming the value and its type."""
-    if type(key) is str:
-        return _STR + key.encode("utf-8", "surrogatepass")
-    return _encode_plain(key, nested=False)
+def encode_key(key: object, nested: bool = False) -> bytes:
+    """Encode one key, or an element of a tuple if `nested`. Raises UnsupportedKey naming the value and its type."""
+    return _ENCODERS.get(type(key), _encode_other)(key, nested)
 
 
-def _encode_plain(key: object, *, nested: bool) -> bytes:
-    encoder = _ENCODERS.get(type(key))
-    if encoder is None:
-        encoder = _encoder_of_subclass(key)
-    return encoder(key, nested)
+def _encode_other(key: Any, nested: bool) -> bytes:
+    base = _base_type(type(key))
+    return _ENCODERS[base](key, nested) if base else encode_key(_convert_foreign(key), nested)
 
 
-def _encoder_of_subclass(key: object) -> Callable[[Any, bool], bytes]:
-    for kind in (str, int, float):
-        if isinstance(key, kind):
-            return _ENCODERS[kind]
-    if isinstance(key, datetime) and getattr(key, "nanosecond", None) == 0:  # A pandas.Timestamp.
-        return lambda key, nested: _encode_datetime(key.to_pydatetime(), nested)
+def _base_type(kind: Any) -> Any:
+    """Return the key type whose equality `kind` has inherited, or None."""
+    for base in kind.__mro__:
+        if base in _ENCODERS:
+            return base if kind.__eq__ is base.__eq__ else None
+    return None
+
+
+def _convert_foreign(key: Any) -> Any:
+    """Convert a numpy scalar or a pandas.Timestamp to the equal built-in value. Raises UnsupportedKey."""
     if isinstance(key, np.generic):
-        return _encode_numpy
-    raise _unsupported(key)
+        try:
+            return from_numpy(key)
+        except NoPythonValue as error:
+            raise _unsupported(key, f": {error}") from error
+    if isinstance(key, datetime) and hasattr(key, "nanosecond"):
+        if key.nanosecond == 0:
+            return key.to_pydatetime()  # type: ignore[attr-defined]
+        raise _unsupported(key)
+    raise _unsupported(key, ", which defines its own equality" if isinstance(key, tuple(_ENCODERS)) else "")
 
 
-def _encode_numpy(key: Any, nested: bool) -> bytes:
-    try:
-        return _encode_plain(from_numpy(key), nested=nested)
-    except NoPythonValue as error:
-        raise _unsupported(key, f": {error}") from error
-
-
-def _encode_int(key: int, nested: bool) -> bytes:
+def _encode_int(key: int, nested: bool = False) -> bytes:
     """Encode an int as 0x80 and 8 bytes. Beyond int64, use 0x7f (negative) or 0x81, then length and magnitude."""
-    key = int(key)
+    key = int.__int__(key)
     if -_TOP <= key < _TOP:
-        return _INT + b"\x80" + _BIG.pack(key + _TOP)
+        return _INT64 + _BIG.pack(key + _TOP)
     magnitude = abs(key).to_bytes((abs(key).bit_length() + 7) // 8, "big")
     body = _BIG.pack(len(magnitude)) + magnitude
-    return _INT + b"\x81" + body if key > 0 else _INT + b"\x7f" + body.translate(_FLIP)
+    return _NUMBER + b"\x81" + body if key > 0 else _NUMBER + b"\x7f" + body.translate(_FLIP)
 
 
-def _encode_float(key: float, nested: bool) -> bytes:
-    bits = _NAN_BITS if math.isnan(key) else int(_BIG.unpack(struct.pack(">d", key + 0.0))[0])
-    return _FLOAT + _BIG.pack(bits ^ _FULL if bits & _TOP else bits | _TOP)
+def _encode_number(key: float | Decimal | Fraction, nested: bool) -> bytes:
+    """Encode a number as its floor, followed by its fractional part if there is one."""
+    try:
+        numerator, denominator = key.as_integer_ratio()
+    except ValueError:
+        return _NAN
+    except OverflowError:
+        return _INFINITY if key > 0 else _MINUS_INFINITY
+    floor, rest = divmod(numerator, denominator)
+    return _encode_int(floor) + _encode_fraction(rest, denominator) if rest else _encode_int(floor)
+
+
+@lru_cache(maxsize=1024)
+def _encode_fraction(numerator: int, denominator: int) -> bytes:
+    """Encode a ratio between 0 and 1 as its first 64 bits, followed by the remainder if there is one.
+
+    The remainder is a continued fraction 1 / (a + 1 / (b + ...)). It falls as `a` grows and rises as `b` does, so every
+    other term is complemented. The end marker stands for an infinite term.
+    Source: Matula, Kornerup, An order preserving finite binary encoding of the rationals, 1983.
+    """
+    bits, rest = divmod(numerator << 64, denominator)
+    if not rest:
+        return _MORE + _BIG.pack(bits)
+    terms = []
+    while rest:
+        term, denominator, rest = denominator // rest, rest, denominator % rest
+        terms.append(_encode_int(term)[1:])
+    terms.append(b"\xff")
+    terms[::2] = [term.translate(_FLIP) for term in terms[::2]]
+    return b"".join([_MORE, _BIG.pack(bits), _MORE, *terms])
 
 
 def _encode_decimal(key: Decimal, nested: bool) -> bytes:
-    """Encode a Decimal as a class byte, followed by the adjusted exponent, digits and exponent.
-
-    The classes are 0 (-inf), 1 (negative), 2 (zero), 3 (positive), 4 (inf) and 5 (NaN).
-    """
+    if not key:
+        return _encode_int(0)
     if key.is_snan():
         raise _unsupported(key, ", a signalling NaN")
-    if key.is_nan():
-        return _DECIMAL + b"\x05"
-    sign, digits, exponent = key.as_tuple()
-    if not isinstance(exponent, int):
-        return _DECIMAL + (b"\x00" if sign else b"\x04")
-    last = _BIG.pack(exponent + _TOP)
-    if not any(digits):
-        return _DECIMAL + b"\x02" + (b"\x00" if sign else b"\x01") + last
-    text = bytes(digit + 1 for digit in digits).lstrip(b"\x01")
-    size = _BIG.pack(len(text) + exponent + _TOP)
-    value = size + text.rstrip(b"\x01") + b"\x00"
-    return _DECIMAL + (b"\x01" + value.translate(_FLIP) if sign else b"\x03" + value) + last
+    if abs(key.adjusted()) > _EXPONENT_MAX:
+        raise _unsupported(key, f", whose exponent is beyond ±{_EXPONENT_MAX}")
+    return _encode_number(key, nested)
 
 
 def _encode_str(key: str, nested: bool) -> bytes:
@@ -146,128 +170,123 @@ def _nest(body: bytes) -> bytes:
 
 
 def _encode_datetime(key: datetime, nested: bool) -> bytes:
+    if type(key.tzinfo) is timezone:
+        return _AWARE + _BIG.pack(datetime.__sub__(key, _UTC_EPOCH) // _MICROSECOND + _TOP)
+    clock = datetime.combine(key, key.time(), None) - _EPOCH
     offset = key.utcoffset()
     if offset is None:
-        return _NAIVE + _BIG.pack((key.replace(tzinfo=None) - _EPOCH) // _MICROSECOND + _TOP)
-    clock = (key.replace(tzinfo=None) - _EPOCH) // _MICROSECOND
-    shift = offset // _MICROSECOND
-    return _AWARE + _BIG.pack(clock - shift + _TOP) + _BIG.pack(shift + _TOP)
+        return _NAIVE + _BIG.pack(clock // _MICROSECOND + _TOP)
+    if not _depends_on_fold(key):
+        return _AWARE + _BIG.pack((clock - offset) // _MICROSECOND + _TOP)
+    first = key.replace(fold=0)
+    zone = getattr(key.tzinfo, "key", None) or first.tzname() or ""
+    instant = (clock - (first.utcoffset() or timedelta())) // _MICROSECOND
+    return _AWARE + _BIG.pack(instant + _TOP) + _MORE + _nest(zone.encode())
+
+
+def _depends_on_fold(key: datetime) -> bool:
+    """Return True for a local time that its zone repeats or skips."""
+    return key.replace(fold=1 - key.fold).utcoffset() != key.utcoffset()
 
 
 def _encode_tuple(key: tuple[object, ...], nested: bool) -> bytes:
-    return _TUPLE + b"".join([_encode_plain(element, nested=True) for element in key]) + b"\x00"
+    return _TUPLE + b"".join([encode_key(element, True) for element in key]) + b"\x00"
 
 
 _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
-    type(None): lambda key, nested: _NONE,
-    bool: lambda key, nested: _BOOL + (b"\x01" if key else b"\x00"),
+    NoneType: lambda key, nested: _NONE,
+    bool: _encode_int,
     int: _encode_int,
-    float: _encode_float,
+    float: _encode_number,
+    Fraction: _encode_number,
     Decimal: _encode_decimal,
     str: _encode_str,
     bytes: _encode_bytes,
-    date: lambda key, nested: _DATE + key.toordinal().to_bytes(4, "big"),
+    date: lambda key, nested: _DATE + _BIG.pack(key.toordinal() + _TOP),
     datetime: _encode_datetime,
     tuple: _encode_tuple,
 }
 
 
-def decode_key(data: bytes) -> Any:
-    """Decode one key."""
-    if data[0] == 0x06:
-        return data[1:].decode("utf-8", "surrogatepass")
-    if data[0] == 0x07:
-        return data[1:]
-    key, end = _decode_at(data, 0)
-    assert end == len(data), data
-    return key
+def normalize_key(key: Any) -> Any:
+    """Return the one value that stands for all keys equal to `key`. Raises UnsupportedKey.
 
-
-def _decode_at(data: bytes, start: int) -> tuple[Any, int]:
-    """Decode the nested element at `start`. Return it and its end offset."""
-    kind, start = data[start], start + 1
-    if kind in (0x06, 0x07):
-        return _decode_text(data, start, text=kind == 0x06)
-    if kind == 0x0B:
-        elements = []
-        while data[start] != 0:
-            element, start = _decode_at(data, start)
-            elements.append(element)
-        return tuple(elements), start + 1
-    return _DECODERS[kind](data, start)
-
-
-def _decode_text(data: bytes, start: int, *, text: bool) -> tuple[Any, int]:
-    end = data.index(0, start)
-    while end + 1 < len(data) and data[end + 1] == 0xFF:
-        end = data.index(0, end + 2)
-    body = data[start:end].replace(b"\x00\xff", b"\x00")
-    return (body.decode("utf-8", "surrogatepass") if text else body), end + 1
-
-
-def _decode_int(data: bytes, start: int) -> tuple[int, int]:
-    kind, start = data[start], start + 1
-    if kind == 0x80:
-        return int(_BIG.unpack_from(data, start)[0]) - _TOP, start + 8
-    head = data[start : start + 8]
-    size = int(_BIG.unpack(head if kind == 0x81 else head.translate(_FLIP))[0])
-    body = data[start + 8 : start + 8 + size]
-    magnitude = int.from_bytes(body if kind == 0x81 else body.translate(_FLIP), "big")
-    return (magnitude if kind == 0x81 else -magnitude), start + 8 + size
-
-
-def _decode_float(data: bytes, start: int) -> tuple[float, int]:
-    bits = int(_BIG.unpack_from(data, start)[0])
-    bits = bits ^ _TOP if bits & _TOP else bits ^ _FULL
-    return float(struct.unpack(">d", _BIG.pack(bits))[0]), start + 8
-
-
-def _decode_decimal(data: bytes, start: int) -> tuple[Decimal, int]:
-    kind, start = data[start], start + 1
-    if kind in (0, 4, 5):
-        return Decimal({0: "-Infinity", 4: "Infinity", 5: "NaN"}[kind]), start
-    if kind == 2:
-        exponent = int(_BIG.unpack_from(data, start + 1)[0]) - _TOP
-        return Decimal((1 - data[start], (0,), exponent)), start + 9
-    size = data[start : start + 8]
-    end = data.index(b"\x00" if kind == 3 else b"\xff", start + 8)
-    text = data[start + 8 : end]
-    if kind == 1:
-        size, text = size.translate(_FLIP), text.translate(_FLIP)
-    exponent = int(_BIG.unpack_from(data, end + 1)[0]) - _TOP
-    count = int(_BIG.unpack(size)[0]) - _TOP - exponent
-    digits = tuple(digit - 1 for digit in text) + (0,) * (count - len(text))
-    return Decimal((0 if kind == 3 else 1, digits, exponent)), end + 9
-
-
-def _decode_aware(data: bytes, start: int) -> tuple[datetime, int]:
-    instant = int(_BIG.unpack_from(data, start)[0]) - _TOP
-    shift = int(_BIG.unpack_from(data, start + 8)[0]) - _TOP
-    zone = UTC if shift == 0 else timezone(timedelta(microseconds=shift))
-    return (_EPOCH + timedelta(microseconds=instant + shift)).replace(tzinfo=zone), start + 16
-
-
-_DECODERS: dict[int, Callable[[bytes, int], tuple[Any, int]]] = {
-    0x01: lambda data, at: (None, at),
-    0x02: lambda data, at: (data[at] == 1, at + 1),
-    0x03: _decode_int,
-    0x04: _decode_float,
-    0x05: _decode_decimal,
-    0x08: lambda data, at: (date.fromordinal(int.from_bytes(data[at : at + 4], "big")), at + 4),
-    0x09: lambda data, at: (_EPOCH + timedelta(microseconds=int(_BIG.unpack_from(data, at)[0]) - _TOP), at + 8),
-    0x0A: _decode_aware,
-}
-
-
-# --- vectorized encoding of lists and columns, with identical results -------------------------------------------------
-
-
-def encode_joined(keys: Sequence[Any]) -> bytes | None:
-    """Encode a list of strings as one byte string. Return None if a key is not a str or contains the tag."""
+    It consists of built-in types. A number becomes the first of int, float and Fraction that is exact, and an aware
+    datetime is converted to UTC.
+    """
+    base = _base_type(type(key))
+    if base is None:
+        return normalize_key(_convert_foreign(key))
+    if base is tuple:
+        return tuple(map(normalize_key, key))
+    if base is datetime:
+        plain = datetime.combine(key, key.timetz()).replace(fold=0)
+        return plain if plain.utcoffset() is None or _depends_on_fold(plain) else plain.astimezone(UTC)
+    if base is date:
+        return date.fromordinal(key.toordinal())
+    if base not in (float, Decimal, Fraction):
+        return decode_key(encode_key(key))
     try:
-        joined = (_STR_TAG + _STR_TAG.join(keys)).encode("utf-8", "surrogatepass")
-    except TypeError:
+        exact = Fraction(key)
+    except (ValueError, OverflowError):
+        return math.nan if key != key else float(key)
+    if exact.denominator == 1:
+        return exact.numerator
+    return float(exact) if abs(exact) < _TOP and float(exact) == exact else exact
+
+
+def has_native_order(keys: Sequence[Any]) -> bool:
+    """Return True if Python's `<` either sorts these keys as their encodings sort, or raises TypeError.
+
+    That is not so with NaNs, or with types that are not keys, such as sets.
+    """
+    while keys:
+        kinds = set(map(type, keys))
+        bases = set(map(_base_type, kinds))
+        if None in bases or any(kind.__lt__ is not _base_type(kind).__lt__ for kind in kinds):  # type: ignore[operator]
+            return False
+        try:
+            if (float in bases or Decimal in bases) and any(map(ne, keys, keys)):
+                return False
+        except ArithmeticError:  # A signalling NaN.
+            return False
+        if tuple not in bases:
+            break
+        keys = list(chain.from_iterable(keys if len(bases) == 1 else (key for key in keys if isinstance(key, tuple))))
+    return True
+
+
+def decode_key(data: bytes) -> Any:
+    """Decode one key of a type in DECODABLE."""
+    tag, body = data[:1], data[1:]
+    if tag == _STR:
+        return body.decode("utf-8", "surrogatepass")
+    if tag == _BYTES:
+        return body
+    if tag == _NONE:
         return None
+    assert tag == _NUMBER, data
+    if body[0] == 0x80:
+        return int(_BIG.unpack(body[1:])[0]) - _TOP
+    return int.from_bytes(body[9:], "big") if body[0] == 0x81 else -int.from_bytes(body[9:].translate(_FLIP), "big")
+
+
+# The functions below produce the same bytes as `encode_key`, for a whole list at once.
+
+
+def encode_keys(keys: Sequence[Any], nested: bool = False) -> Any:
+    """Encode a list of keys as a column (pa.BinaryArray). Raises UnsupportedKey."""
+    kinds = set(map(type, keys))
+    if len(kinds) == 1 and len(keys) >= _FEW_KEYS and (encode := _LIST_ENCODERS.get(_base_type(kinds.pop()))):
+        column = encode(keys, nested)
+        if column is not None:
+            return column
+    return binary_column(list(map(encode_key, keys, repeat(nested))))
+
+
+def encode_joined(keys: Sequence[str]) -> bytes | None:
+    """Encode a list of strings as one byte string. Return None if a key contains the tag."""
+    joined = (_STR_TAG + _STR_TAG.join(keys)).encode("utf-8", "surrogatepass")
     return joined if np.count_nonzero(np.frombuffer(joined, np.uint8) == _STR[0]) == len(keys) else None
 
 
@@ -282,36 +301,98 @@ def joined_keys(joined: bytes, count: int) -> Any:
     return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(offsets), pa.py_buffer(raw)])
 
 
-def encode_keys(keys: Sequence[Any]) -> Any:
-    """Encode a list of keys as a column (pa.BinaryArray). Raises UnsupportedKey."""
-    kinds = set(map(type, keys))
-    if kinds == {str} and (joined := encode_joined(keys)) is not None:
-        return joined_keys(joined, len(keys))
-    if kinds == {int}:
-        try:
-            numbers = np.array(array("q", keys))
-        except OverflowError:
-            return binary_column(list(map(encode_key, keys)))
-        return encode_ints(numbers)
-    if kinds == {float}:
-        bits = (np.array(keys, np.float64) + 0.0).view(np.uint64).copy()
-        bits[np.isnan(np.array(keys, np.float64))] = np.uint64(_NAN_BITS)
-        return _fixed(_FLOAT, np.where(bits >> np.uint64(63), ~bits, bits | np.uint64(_TOP)))
-    return binary_column(list(map(encode_key, keys)))
+def _encode_strs(keys: Sequence[str], nested: bool) -> Any:
+    joined = encode_joined(keys)
+    if joined is None or (nested and 0 in joined):
+        return None
+    return joined_keys(joined.replace(_STR, b"\x00" + _STR)[1:] + b"\x00" if nested else joined, len(keys))
+
+
+def _encode_bytes_list(keys: Sequence[bytes], nested: bool) -> Any:
+    if nested:
+        return binary_column([b"\x07%b\x00" % key.replace(b"\x00", b"\x00\xff") for key in keys])
+    return binary_column([_BYTES + key for key in keys])
+
+
+def _encode_int_list(keys: Sequence[int], nested: bool) -> Any:
+    try:
+        return encode_ints(np.array(array("q", keys)))
+    except OverflowError:
+        return None
+
+
+def _encode_floats(keys: Sequence[float], nested: bool) -> Any:
+    """Encode the floats whose fractional part fits in 64 bits together, and the others one by one."""
+    numbers = np.array(keys, np.float64)
+    in_range = np.abs(numbers) < _TOP
+    fraction, whole = np.modf(np.where(in_range, numbers, 0))
+    scaled = np.abs(fraction) * 2.0**64
+    bits = scaled.astype(np.uint64)
+    cells = np.empty((len(keys), 19), np.uint8)
+    cells[:, :10] = _cells(_INT64, whole.astype(np.int64) - (fraction < 0))
+    cells[:, 10] = _MORE[0]
+    cells[:, 11:] = np.where(fraction < 0, -bits, bits).astype(">u8").view(np.uint8).reshape(-1, 8)
+    others = np.flatnonzero(~in_range | (scaled != np.floor(scaled)))
+    indices = 2 * np.arange(len(keys)) + (bits == 0)
+    choices = _cut_cells(cells, 10)  # For each key, all of its cells and then only the floor.
+    if len(others):
+        indices[others] = len(choices) + np.arange(len(others))
+        choices = pa.concat_arrays([choices, binary_column([encode_key(keys[row]) for row in others.tolist()])])
+    return choices.take(number_column(indices))
+
+
+def _cut_cells(cells: Any, width: int) -> Any:
+    """Return a column with two rows for each row of a byte matrix: all of it, and its first `width` bytes."""
+    both = np.concatenate((cells, cells[:, :width]), axis=1)
+    offsets = np.arange(2 * len(cells) + 1, dtype=np.int32) // 2 * both.shape[1]
+    offsets[1::2] += cells.shape[1]
+    return pa.Array.from_buffers(pa.binary(), 2 * len(cells), [None, pa.py_buffer(offsets), pa.py_buffer(both)])
+
+
+def _encode_dates(keys: Sequence[date], nested: bool) -> Any:
+    return fixed_width(_cells(_DATE, np.fromiter(map(date.toordinal, keys), np.int64, len(keys))))
+
+
+def _encode_datetimes(keys: Sequence[datetime], nested: bool) -> Any:
+    zones = set(map(type, map(attrgetter("tzinfo"), keys)))
+    if type(keys[0]) is not datetime or zones not in ({NoneType}, {timezone}):
+        return None
+    tag, epoch = (_AWARE, _UTC_EPOCH) if timezone in zones else (_NAIVE, _EPOCH)
+    microseconds = map(floordiv, map(sub, keys, repeat(epoch)), repeat(_MICROSECOND))
+    return fixed_width(_cells(tag, np.fromiter(microseconds, np.int64, len(keys))))
+
+
+def _encode_tuples(keys: Sequence[tuple[Any, ...]], nested: bool) -> Any:
+    if len(set(map(len, keys))) > 1 or not keys[0]:
+        return None
+    elements = [encode_keys(column, True) for column in zip(*keys, strict=True)]
+    return pc.binary_join_element_wise(binary_scalar(_TUPLE), *elements, binary_scalar(b"\x00"), binary_scalar(b""))
+
+
+# Each takes keys of one type, and returns None if they must be encoded one by one.
+_LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], Any]] = {
+    bool: _encode_int_list,
+    int: _encode_int_list,
+    float: _encode_floats,
+    str: _encode_strs,
+    bytes: _encode_bytes_list,
+    date: _encode_dates,
+    datetime: _encode_datetimes,
+    tuple: _encode_tuples,
+}
 
 
 def encode_ints(numbers: "np.ndarray[Any, np.dtype[np.int64]]") -> Any:
     """Encode int64 keys as a column."""
-    return _fixed(_INT + b"\x80", numbers.view(np.uint64) ^ np.uint64(_TOP))
+    return fixed_width(_cells(_INT64, numbers))
 
 
-def _fixed(head: bytes, words: "np.ndarray[Any, np.dtype[np.uint64]]") -> Any:
-    """Return a column in which each row is `head` followed by a big-endian word."""
-    width = len(head) + 8
-    cells = np.empty((len(words), width), np.uint8)
+def _cells(head: bytes, numbers: "np.ndarray[Any, np.dtype[np.int64]]") -> Any:
+    """Return a byte matrix in which each row is `head` followed by a number plus 2^63, big-endian."""
+    cells = np.empty((len(numbers), len(head) + 8), np.uint8)
     cells[:, : len(head)] = np.frombuffer(head, np.uint8)
-    cells[:, len(head) :] = words.astype(">u8").view(np.uint8).reshape(-1, 8)
-    return fixed_width(cells)
+    cells[:, len(head) :] = (numbers.view(np.uint64) ^ np.uint64(_TOP)).astype(">u8").view(np.uint8).reshape(-1, 8)
+    return cells
 
 
 def fixed_width(cells: "np.ndarray[Any, np.dtype[np.uint8]]") -> Any:
@@ -332,12 +413,19 @@ def without_tags(column: Any) -> Any:
 
 
 def decode_keys(column: Any) -> list[Any]:
-    """Decode a column of keys (pa.BinaryArray) to a list."""
-    tags = pc.binary_slice(column, 0, 1)
-    if len(column) and pc.all(pc.equal(tags, binary_scalar(_STR))).as_py():
-        try:
-            texts: list[Any] = without_tags(column).cast(pa.string()).to_pylist()
-            return texts
-        except pa.ArrowInvalid:  # Arrow rejects lone surrogates as invalid UTF-8.
-            pass
-    return list(map(decode_key, column.to_pylist()))
+    """Decode a column (pa.BinaryArray) of keys whose types are in DECODABLE."""
+    count = len(column)
+    if count < _FEW_KEYS:
+        return list(map(decode_key, column.to_pylist()))
+    offsets = np.frombuffer(column.buffers()[1], np.int32, count + 1, 4 * column.offset)
+    raw = np.frombuffer(column.buffers()[2], np.uint8)[offsets[0] : offsets[-1]]
+    tags = raw[offsets[:-1] - offsets[0]]
+    tag = tags[:1].tobytes() if (tags == tags[0]).all() else b""
+    if tag == _STR and len(texts := str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)) == count:
+        return texts
+    if tag == _NUMBER and len(raw) == 10 * count:  # Larger ints are longer.
+        words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_TOP)
+        return words.view(np.int64).tolist()  # type: ignore[no-any-return]
+    if tag == _NONE:
+        return [None] * count
+    return list(without_tags(column).to_pylist() if tag == _BYTES else map(decode_key, column.to_pylist()))

@@ -16,8 +16,12 @@ moved.
 """
 
 from collections.abc import Iterable, Iterator
+from dataclasses import fields, is_dataclass
 from decimal import Context, Decimal, Inexact, InvalidOperation
-from numbers import Integral
+from functools import reduce
+from itertools import chain
+from numbers import Integral, Number
+from operator import ne
 from typing import Any
 
 import msgspec
@@ -25,6 +29,8 @@ import msgspec
 from jobrunner.errors import SpecError, TaskError
 
 _NAN = float("nan")
+_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
+_DEPTH_MAX = 16  # Values may be cyclic.
 _DIGITS = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
 _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
 
@@ -43,6 +49,10 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
     def merge(self, left: Any, right: Any) -> Any:
         """Combine two partial results, where `left` is from earlier rows. Raises TypeError."""
         raise NotImplementedError
+
+    def fold(self, partials: list[Any]) -> Any:
+        """Combine one or more partial results, in row order. Raises TypeError."""
+        return reduce(self.merge, partials)
 
     def finish(self, partial: Any) -> Any:
         """Convert a partial result to the final result."""
@@ -126,24 +136,55 @@ class Count(BuiltinReducer, frozen=True):
         return left + right
 
 
+def _holds_nan(values: list[Any]) -> bool:
+    """Return True if any value is a NaN, or has one among the items or dataclass fields that `<` compares."""
+    for _ in range(_DEPTH_MAX):
+        kinds: set[Any] = set(map(type, values)) - _WITHOUT_NAN
+        if not kinds:
+            break
+        items: list[Any] = []
+        for kind in kinds:
+            some = [value for value in values if type(value) is kind]
+            if issubclass(kind, tuple | list):
+                items += chain.from_iterable(some)
+            elif is_dataclass(kind):
+                names = [field.name for field in fields(kind) if field.compare]
+                items += [getattr(value, name) for value in some for name in names]
+            elif issubclass(kind, Number) and any(map(ne, some, some)):
+                return True
+        values = items
+    return False
+
+
+def _without_nans(values: list[Any]) -> list[Any]:
+    """Return the values that hold no NaN. Comparisons with a NaN would make a result depend on the order of values."""
+    return [value for value in values if not _holds_nan([value])] if _holds_nan(values) else values
+
+
 class Min(BuiltinReducer, frozen=True):
     """The smallest value according to `<`. Ties go to the earliest value.
 
-    A float NaN is the result only if there is no other value.
+    Values that are or hold a NaN are skipped. If there are no others, the result is the earliest of them.
     """
 
+    def fold(self, partials: list[Any]) -> Any:
+        return partials[0] if len(partials) == 1 else min(_without_nans(partials), default=partials[0])
+
     def merge(self, left: Any, right: Any) -> Any:
-        return right if right < left or (left != left and right == right) else left
+        return self.fold([left, right])
 
 
 class Max(BuiltinReducer, frozen=True):
     """The largest value according to `>`. Ties go to the earliest value.
 
-    A float NaN is the result only if there is no other value.
+    Values that are or hold a NaN are skipped. If there are no others, the result is the earliest of them.
     """
 
+    def fold(self, partials: list[Any]) -> Any:
+        return partials[0] if len(partials) == 1 else max(_without_nans(partials), default=partials[0])
+
     def merge(self, left: Any, right: Any) -> Any:
-        return right if right > left or (left != left and right == right) else left
+        return self.fold([left, right])
 
 
 class Mean(BuiltinReducer, frozen=True):
@@ -168,7 +209,7 @@ class Mean(BuiltinReducer, frozen=True):
 class Distinct(BuiltinReducer, frozen=True):
     """The number of distinct values for each key. The count is exact and uses bounded memory.
 
-    Values must be valid keys and are compared as keys: True, 1, 1.0 and "1" are distinct, while 0.0 and -0.0 are equal.
+    Values must be valid keys and are compared as keys: True, 1 and 1.0 are one value, and so are all NaNs.
     To get the values themselves, use (key, value) as the key.
     """
 
@@ -197,7 +238,7 @@ class First(BuiltinReducer, frozen=True):
 class TopK(BuiltinReducer, frozen=True):
     """A list of the `count` largest values according to `>`, in descending order. Ties keep their original order.
 
-    Float NaNs come last, in their original order.
+    Values that are or hold a NaN are skipped. If there are no others, the result is the first `count` of them.
     """
 
     count: int
@@ -211,10 +252,11 @@ class TopK(BuiltinReducer, frozen=True):
 
     def gather(self, values: list[Any]) -> list[Any]:
         """Return the partial result for values in map output order. Raises TypeError."""
-        ordered = sorted([value for value in values if value == value], reverse=True)  # Stable even in reverse.
-        if len(ordered) < min(self.count, len(values)):
-            ordered += [value for value in values if value != value]
-        return ordered[: self.count]
+        ordered = sorted(_without_nans(values), reverse=True)  # Stable even in reverse.
+        return (ordered or values)[: self.count]
+
+    def fold(self, partials: list[Any]) -> Any:
+        return self.gather(list(chain.from_iterable(partials)))
 
     def merge(self, left: Any, right: Any) -> list[Any]:
         return self.gather(left + right)

@@ -40,7 +40,7 @@ from jobrunner.runtime.user_code import (
     summary,
 )
 from jobrunner.shuffle.files.blocks import block_file
-from jobrunner.shuffle.kernels.groups import ReadOnce
+from jobrunner.shuffle.kernels.groups import read_once
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.timing import phase, phased, stopwatch
@@ -107,7 +107,7 @@ def _map_to_blocks(
         shuffle,
         combiner_of(code),
         None if shuffle.cuts is not None else code.partition,
-        sort_values=shuffle.sort_values,
+        is_reduced=code.reduce is not None,
         cuts=shuffle.cuts,
     )
     mapper.write_to(writer)
@@ -225,7 +225,7 @@ class MapRunner:
 
     def _map_split(self) -> Iterator[Iterable[Any]]:
         """Call a whole-split function with all records of the split."""
-        yield items_of(self.function.call(ReadOnce(self._steps())), counted=self.function.counted)
+        yield items_of(self.function.call(read_once(self._steps())), counted=self.function.counted)
 
     def _map_records(self, watch: Callable[[Iterable[Any]], Iterator[Any]]) -> Iterator[Iterable[Any]]:
         function = self.function

@@ -20,7 +20,7 @@ from jobrunner.formats.outputs import BadOutput, PartWriter, describe
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import UnsupportedKey, encode_keys
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
-from jobrunner.functions.user_function import BadPair, function_name, ready_function
+from jobrunner.functions.user_function import BadPair, function_name
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import TaskKind
@@ -32,6 +32,7 @@ from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import RowsRun, Run
 from jobrunner.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
+from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
 from jobrunner.shuffle.kernels.sorting import sort_order
 from jobrunner.shuffle.map_side.writer import NO_ROWS, MapOutputWriter, write_block
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
@@ -86,9 +87,6 @@ def write_bad_records(output: AttemptFiles, part: int, lines: Iterable[str]) -> 
     for line in lines:
         file = file or output.create(f"{BAD_RECORDS}/{part_name(part, '.jsonl')}", BAD_RECORDS)
         file.write(f"{line}\n".encode(), 1)
-
-
-_NO_KEY: Any = object()
 
 
 def run_reduce(
@@ -157,25 +155,19 @@ def run_merge(
         empty_directory(run.scratch)
 
 
-class _CurrentKey:
-    """The key of the group being reduced, for error messages."""
-
-    def __init__(self) -> None:
-        self.key = _NO_KEY  # Before the first group.
-
-    @contextmanager
-    def name_in_errors(self) -> Iterator[None]:
-        """Add the key to MemoryErrors and to errors raised by the reduce function."""
-        try:
-            yield
-        except Exception as error:
-            if self.key is _NO_KEY:
-                raise
-            if isinstance(error, MemoryError):
-                error.args = (f"{error}; at key {self.key!r:.200}",)
-            elif raised_by_user(error):
-                error.add_note(f"(at key {self.key!r:.200})")
+@contextmanager
+def _name_key_in_errors(groups: Groups) -> Iterator[None]:
+    """Add the current key to MemoryErrors and to errors raised by the reduce function."""
+    try:
+        yield
+    except Exception as error:
+        if groups.key is NO_KEY:
             raise
+        if isinstance(error, MemoryError):
+            error.args = (f"{error}; at key {groups.key!r:.200}",)
+        elif raised_by_user(error):
+            error.add_note(f"(at key {groups.key!r:.200})")
+        raise
 
 
 class _RowCounter:
@@ -194,20 +186,18 @@ def _reduce_to_output(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
 ) -> OutputDone:
     attempt, token, limits, scratch = run.start.attempt, run.start.token, _limits(plan, run), Path(run.scratch)
-    current = _CurrentKey()
+    runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
     with storage.open_attempt(plan, run.start) as output:
         file = create_part(output, plan, attempt)
         with (
             name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
-            current.name_in_errors(),
+            _name_key_in_errors(groups),
             storage.write_part(plan, run.start, file) as writer,
         ):
             if gives_rows(code.reduce) and not limits.sort_values:
-                _write_rows(writer, reduce_rows(_watched(fetched.runs, task), code.reduce, limits, scratch))
+                _write_rows(writer, reduce_rows(runs, code.reduce, limits, scratch))
             else:
-                pairs = _reduced_pairs(
-                    fetched.runs, code.reduce, limits, scratch, task, current, sort_values=limits.sort_values
-                )
+                pairs = reduce_partition(runs, code.reduce, limits, scratch, groups)
                 writer.write_pairs(ProgressMeter(task.progress).watch(pairs))
         describe(file, writer)
         task.progress()
@@ -225,23 +215,21 @@ def _reduce_to_block(
     attempt, token, limits = run.start.attempt, run.start.token, _limits(plan, run)
     path = block_path(Path(run.directory, "blocks"), attempt, token)
     output = _RowCounter()
-    current = _CurrentKey()
+    runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
 
     def counters() -> dict[str, int]:
         return _counters(task, output.rows)
 
     with (
         name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadPair, BadValue, UnsupportedKey),
-        current.name_in_errors(),
+        _name_key_in_errors(groups),
     ):
         if gives_rows(code.reduce) and not limits.sort_values:
-            rows = output.watch(reduce_rows(_watched(fetched.runs, task), code.reduce, limits, scratch))
+            rows = output.watch(reduce_rows(runs, code.reduce, limits, scratch))
             summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
         else:
-            writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits)
-            pairs = _reduced_pairs(
-                fetched.runs, code.reduce, limits, scratch, task, current, sort_values=limits.sort_values
-            )
+            writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits, is_reduced=False)
+            pairs = reduce_partition(runs, code.reduce, limits, scratch, groups)
             output.rows = writer.add(pairs, task.progress)
             summary = writer.finish(counters, fetched.input_digest) if not writer.empty else NO_ROWS
     stopwatch.moved("reduce", summary.bytes)
@@ -251,35 +239,6 @@ def _reduce_to_block(
 
 def _counters(task: Task, output_records: int) -> dict[str, int]:
     return {**task.counted(), **({"reduce.output_records": output_records} if output_records else {})}
-
-
-def _reduced_pairs(
-    runs: Sequence[Run],
-    reduce: Any,
-    limits: ShufflePlan,
-    scratch: Path,
-    task: Task,
-    current: _CurrentKey,
-    *,
-    sort_values: bool = False,
-) -> Iterator[Any]:
-    """Yield the results of setup(), the reduced pairs in key order, and the results of close().
-
-    `current` tracks the key of the group being reduced.
-    """
-    watched = _watched(runs, task)
-    if isinstance(reduce, BuiltinReducer):
-        return reduce_partition(watched, reduce, limits, scratch)
-    function = ready_function(reduce)
-    call = function.call
-
-    def reduce_group(key: Any, values: Iterator[Any]) -> Any:
-        current.key = key
-        return call(key, values)
-
-    return function.around(
-        reduce_partition(watched, reduce_group, limits, scratch, sort_values=sort_values, look=StepTimer(task.progress))
-    )
 
 
 def _watched(runs: Sequence[Run], task: Task) -> list[Run]:

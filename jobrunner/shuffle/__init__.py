@@ -9,7 +9,7 @@
     kernels/       vectorized partitioning, sorting, grouping and folding
     timing         per-phase timing of an attempt
 
-`jobrunner.functions` defines the key encoding and the built-in reducers.
+`jobrunner.functions` defines the key encoding, the pickling of rows and the built-in reducers.
 
 Combining, spilling and batching depend only on the data, never on timing or free memory. A map that is rerun on the
 same input therefore writes the same rows, which its output digest verifies.

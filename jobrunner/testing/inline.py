@@ -28,10 +28,10 @@ from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.outputs import as_pair
 from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.object_reuse import copy_if_mutable
-from jobrunner.functions import local_classes
 from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
+from jobrunner.functions.pickling import register_classes
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.build import build_plan, input_plans
@@ -89,7 +89,7 @@ def run_inline(
     snapshot = snapshot_of(job)
     packed = pack_snapshot(job, snapshot, bytes_max=_SETTINGS.limits.job_bytes_max)
     lists = _Lists([split for _, split in splits], job)
-    local_classes.register(snapshot.classes)
+    register_classes(snapshot.classes)
     isolated = Checkpoint(snapshot).isolated
     with (
         _random_state_kept(),

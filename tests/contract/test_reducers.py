@@ -1,8 +1,11 @@
 """Built-in reducers and sorted values, run through the writer, spills and merges and compared with plain Python."""
 
+import math
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from decimal import Decimal
 from fractions import Fraction
+from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -13,11 +16,25 @@ from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, Each, First, Job, Max, Mean, Min, Sum, TopK
 from jobrunner.errors import SpecError
-from jobrunner.functions.keys import encode_key, encode_keys
+from jobrunner.functions.keys import encode_keys
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
-from jobrunner.shuffle.kernels.columns import compose, split_composite
+from jobrunner.shuffle.files.blocks import read_partition_bytes
+from jobrunner.shuffle.files.runs import BytesRun
+from jobrunner.shuffle.kernels.columns import compose, key_prefixes
+from jobrunner.shuffle.reduce_side.reduce import pairs_of, reduce_rows
 from jobrunner.testing import run_inline
-from tests.support.shuffle_pipeline import Pairs, check_order, collect, keys, model, run, small, write
+from tests.support.shuffle_pipeline import (
+    PLAN,
+    Pairs,
+    assert_output,
+    collect,
+    key_order,
+    keys,
+    model,
+    run,
+    small,
+    write,
+)
 
 numbers = st.integers(-5, 5) | st.integers() | st.booleans() | st.sampled_from([(1 << 63) - 1, -(1 << 63)])
 halves = st.integers(-1000, 1000).map(lambda number: number / 2)
@@ -36,7 +53,7 @@ def mean(values: list[Any]) -> Any:
 
 
 def distinct(values: list[Any]) -> int:
-    return len(set(map(encode_key, values)))
+    return len(set(map(key_order, values)))
 
 
 def top(values: list[Any]) -> list[Any]:
@@ -45,10 +62,7 @@ def top(values: list[Any]) -> list[Any]:
 
 def check(maps: list[Pairs], reducers: int, reducer: Any, plain: Callable[[list[Any]], Any]) -> None:
     outputs, _ = run(maps, reducers, reducer, reducer if isinstance(reducer, BuiltinReducer) else None)
-    check_order(outputs)
-    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
-    want = {key: plain(values) for key, values in model(maps).items()}
-    assert repr(sorted(got.items())) == repr(sorted(want.items()))
+    assert_output(outputs, {key: plain(values) for key, values in model(maps).items()})
 
 
 @settings(max_examples=30, deadline=None)
@@ -71,14 +85,14 @@ def test_mean_uses_exact_sum() -> None:
 
 
 @settings(max_examples=30, deadline=None)
-@given(maps=some(zeros | numbers | st.floats(allow_nan=False)), reducers=st.integers(1, 4))
+@given(maps=some(zeros | numbers | keys), reducers=st.integers(1, 4))
 def check_distinct(maps: list[Pairs], reducers: int) -> None:
     check(maps, reducers, Distinct(), distinct)
 
 
 @small
 def test_distinct_compares_values_like_keys() -> None:
-    """True, 1 and 1.0 are three distinct values, within one map output and across several."""
+    """True, 1 and 1.0 are one value, within one map output and across several."""
     check_distinct()
 
 
@@ -143,10 +157,34 @@ def test_mean_preserves_decimal_and_fraction_types() -> None:
     assert type(pairs[0][1]) is Decimal and type(pairs[1][1]) is Fraction
 
 
-def test_top_k_ranks_nan_last() -> None:
-    nan = float("nan")
-    (pairs,), _ = run([[("a", nan), ("a", 1.0)], [("a", 3.0), ("a", nan), ("b", nan)]], 1, TopK(3), TopK(3))
-    assert repr(pairs) == "[('a', [3.0, 1.0, nan]), ('b', [nan])]"
+@dataclass(order=True)
+class Score:
+    points: Any
+
+
+scores = st.sampled_from([math.nan, Decimal("NaN"), 1, 1.0, 2.5, Decimal(3)])
+
+
+@settings(max_examples=40, deadline=None)
+@given(maps=some(scores), wrap=st.sampled_from([lambda n: n, lambda n: (n, "a"), lambda n: ("a", [n]), Score]))
+def check_nans(maps: list[Pairs], wrap: Callable[[Any], Any]) -> None:
+    def skipping(choose: Callable[[list[Any]], Any], otherwise: Callable[[list[Any]], Any]) -> Any:
+        def plain(values: list[Any]) -> Any:
+            others = [value for value in values if "nan" not in repr(value).lower()]
+            return choose(others) if others else otherwise(values)
+
+        return plain
+
+    maps = [[(key_order(key)[0], wrap(value)) for key, value in pairs] for pairs in maps]
+    check(maps, 2, Min(), skipping(min, itemgetter(0)))
+    check(maps, 2, Max(), skipping(max, itemgetter(0)))
+    check(maps, 2, TopK(3), skipping(top, itemgetter(slice(3))))
+
+
+@small
+def test_values_that_hold_nan_are_skipped_unless_there_are_no_others() -> None:
+    """A NaN compares false with everything, so one at the start of a split would hide the rest of that split."""
+    check_nans()
 
 
 @pytest.mark.parametrize(
@@ -163,6 +201,9 @@ def test_top_k_rejects_invalid_count(count: Any) -> None:
         TopK(count)
 
 
+one_key = st.lists(st.lists(st.tuples(st.just("k"), keys), min_size=20, max_size=60), max_size=3)
+
+
 # --- sorted values ---------------------------------------------------------------------------------------------------
 
 
@@ -174,27 +215,45 @@ def test_composite_key_sorts_by_key_then_value_and_round_trips(pairs: Pairs, sta
     column = compose(first, second)
     both = list(zip(first.to_pylist(), second.to_pylist(), strict=True))
     assert [both[i] for i in sorted(range(len(both)), key=lambda i: column[i].as_py())] == sorted(both)
-    parts = split_composite(column.slice(start))
-    assert list(zip(parts[0].to_pylist(), parts[1].to_pylist(), strict=True)) == both[start:]
+    assert key_prefixes(column.slice(start)).to_pylist() == first.to_pylist()[start:]
 
 
 @settings(max_examples=30, deadline=None)
-@given(maps=some(zeros | numbers), reducers=st.integers(1, 4), combined=st.booleans())
+@given(
+    maps=some(zeros | keys) | some(numbers) | some(st.tuples(scores, halves)) | one_key,
+    reducers=st.integers(1, 4),
+    combined=st.booleans(),
+)
 def check_sorted(maps: list[Pairs], reducers: int, combined: bool) -> None:
     def same(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
         for value in values:
             yield key, value
 
     outputs, _ = run(maps, reducers, collect, same if combined else None, sort_values=True)
-    plain, _ = run(maps, reducers, collect)
-    want = [[(key, sorted(map(encode_key, values))) for key, values in pairs] for pairs in plain]
-    assert repr([[(key, list(map(encode_key, values))) for key, values in pairs] for pairs in outputs]) == repr(want)
+    assert_output(outputs, {key: sorted(values, key=key_order) for key, values in model(maps).items()})
 
 
 @small
-def test_values_arrive_sorted_without_changing_partitions() -> None:
-    """The partition must depend on the key alone, or a key's values would be spread across reducers."""
+def test_values_arrive_sorted_as_they_were_given() -> None:
+    """Equal values keep their input order, type and zone, in groups that are sorted in memory and externally."""
     check_sorted()
+
+
+@settings(max_examples=30, deadline=None)
+@given(maps=some(numbers))
+def check_each(maps: list[Pairs]) -> None:
+    with TemporaryDirectory() as name:
+        paths = [write(Path(name), pairs, number=number)[0] for number, pairs in enumerate(maps)]
+        runs = [BytesRun(read_partition_bytes(path, 0), "") for path in paths]
+        found = [pair for rows in reduce_rows(runs, Each(), PLAN, Path(name)) for pair in pairs_of(rows)]
+    groups = sorted(model(maps).items(), key=lambda group: key_order(group[0]))
+    assert repr(found) == repr([(key, value) for key, values in groups for value in values])
+
+
+@small
+def test_each_emits_first_key_of_group_with_every_value() -> None:
+    """Its rows bypass the grouping code, and must still give the output of an equivalent reduce function."""
+    check_each()
 
 
 def test_combiner_receives_sorted_values() -> None:

@@ -21,7 +21,7 @@ from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.keys import encode_key, encode_keys
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.kernels.columns import concat_rows, rows_bytes
-from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, encode_column, join_rows, rows_of, table_chunks
+from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, column_keys, join_rows, rows_of, table_chunks
 from jobrunner.shuffle.map_side.buffer import BadPair
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.testing import run_inline
@@ -106,7 +106,7 @@ def test_column_encoding_matches_value_encoding(made: list[pa.Table]) -> None:
     for piece in made[0].select(["key"]).to_batches():
         keys = piece.column(0)
         if not pa.types.is_dictionary(keys.type) and not pa.types.is_large_string(keys.type):
-            assert encode_column(keys).to_pylist() == encode_keys(keys.to_pylist()).to_pylist()
+            assert column_keys(keys).encoded.to_pylist() == encode_keys(keys.to_pylist()).to_pylist()
 
 
 bare = st.tuples(
@@ -200,7 +200,9 @@ def test_undecodable_bytes_produce_same_keys_in_batches(tmp_path: Path) -> None:
     path.write_bytes(b"good\nb\xffd\n")
     lines, batches = readers(path, [Piece(0, 0, 9)], "surrogateescape")
     (batch,) = batches
-    assert encode_column(batch.column("line")).to_pylist() == [encode_key(line) for some in lines for line in some]
+    assert column_keys(batch.column("line")).encoded.to_pylist() == [
+        encode_key(line) for some in lines for line in some
+    ]
 
 
 # --- jobs ------------------------------------------------------------------------------------------------------------

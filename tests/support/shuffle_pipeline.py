@@ -1,16 +1,22 @@
 """The whole shuffle in one process, and a plain Python model of it."""
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import IntEnum, StrEnum
+from fractions import Fraction
+from numbers import Number
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
+from zoneinfo import ZoneInfo
 
 import msgspec
 from hypothesis import strategies as st
 
-from jobrunner.functions.keys import encode_key
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.shuffle.files.blocks import block_path, read_partition_bytes
 from jobrunner.shuffle.files.runs import BytesRun
@@ -32,10 +38,8 @@ def write(directory: Path, pairs: Any, *, number: int = 0, reducers: int = 1, co
     path = block_path(directory / "blocks", attempt, Token(7 + number))
     scratch = directory / f"scratch-{number}"
     scratch.mkdir(exist_ok=True)
-    writer = MapOutputWriter(
-        scratch, path, attempt, Token(7 + number), reducers, MAP_PLAN, combine, how.get("partition"),
-        sort_values=how.get("sort_values", False),
-    )  # fmt: skip
+    plan = msgspec.structs.replace(MAP_PLAN, sort_values=how.get("sort_values", False))
+    writer = MapOutputWriter(scratch, path, attempt, Token(7 + number), reducers, plan, combine, how.get("partition"))
     add = writer.add_table if how.get("table") else writer.add_counted if how.get("bare") else writer.add
     for some in pairs if how.get("tables") else [pairs]:
         (writer.add_table if how.get("tables") else add)(some)
@@ -53,8 +57,8 @@ def run(maps: list[Any], reducers: int, reduce: Any, combine: Any = None, **how:
         outputs = []
         for reducer in range(reducers):
             runs = [BytesRun(read_partition_bytes(path, reducer), str(path)) for path, _ in written]
-            sort_values = how.get("sort_values", False)
-            outputs.append(list(reduce_partition(runs, reduce, PLAN, directory, sort_values=sort_values)))
+            plan = msgspec.structs.replace(MAP_PLAN, sort_values=how.get("sort_values", False))
+            outputs.append(list(reduce_partition(runs, reduce, plan, directory)))
         left = [path.name for path in directory.rglob("*.run")] + [path.name for path in directory.rglob("*.tmp")]
         assert left == []
         return outputs, sum(summary.spills for _, summary in written)
@@ -64,22 +68,67 @@ def collect(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
     yield key, list(values)
 
 
-def model(maps: list[Pairs]) -> dict[bytes, list[Any]]:
-    groups: dict[bytes, list[Any]] = {}
+def model(maps: list[Pairs]) -> dict[Any, list[Any]]:
+    """Group pairs in a plain dict, which keeps the first of equal keys. All NaNs are one key."""
+    firsts: dict[Any, Any] = {}
+    groups: dict[Any, list[Any]] = {}
     for key, value in itertools.chain.from_iterable(maps):
-        groups.setdefault(encode_key(key), []).append(value)
+        groups.setdefault(firsts.setdefault(key_order(key), key), []).append(value)
     return groups
 
 
-def check_order(outputs: list[Pairs]) -> None:
+_KINDS = (type(None), Number, str, bytes, datetime, date, tuple)
+_RANKS = (0, 1, 2, 3, 5, 4, 6)
+
+
+def key_order(key: Any) -> tuple[Any, ...]:
+    """Return a sort key for Python's own comparisons, with the kinds of keys in their documented order and NaN last."""
+    rank = next(rank for kind, rank in zip(_KINDS, _RANKS, strict=True) if isinstance(key, kind))
+    if isinstance(key, tuple):
+        return rank, tuple(map(key_order, key))
+    if key is None or key != key:
+        return rank, True
+    return rank, isinstance(key, datetime) and key.tzinfo is not None, key
+
+
+def assert_output(outputs: list[Pairs], expected: dict[Any, Any]) -> None:
+    """Check that each part is sorted, and that the parts hold the expected pairs, with the same types and zones."""
     for pairs in outputs:
-        encoded = [encode_key(key) for key, _ in pairs]
-        assert encoded == sorted(set(encoded))
+        assert repr(pairs) == repr(sorted(pairs, key=lambda pair: key_order(pair[0])))
+    found = sorted(itertools.chain.from_iterable(outputs), key=lambda pair: key_order(pair[0]))
+    assert repr(found) == repr(sorted(expected.items(), key=lambda pair: key_order(pair[0])))
 
 
+class Level(IntEnum):
+    LOW = 1
+
+
+class Letter(StrEnum):
+    A = "a"
+
+
+class Point(NamedTuple):
+    x: Any
+    y: Any
+
+
+_NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+EQUAL_KEYS = [
+    [1, True, 1.0, Decimal("1.00"), Fraction(1), Level.LOW],
+    [0, False, -0.0, Decimal("-0E+3")],
+    [2.5, Decimal("2.50"), Fraction(5, 2)],
+    [Decimal("0.1"), Fraction(1, 10)],
+    [1 << 80, float(1 << 80)],
+    [math.nan, Decimal("NaN")],
+    ["a", Letter.A],
+    [_NOON, _NOON.astimezone(ZoneInfo("Europe/Berlin")), _NOON.astimezone(timezone(timedelta(hours=-5)))],
+    [("a", 1), (Letter.A, 1.0), Point("a", True)],
+]
+OTHER_KEYS = ["b", "", "\x06", "é", "\udc80", None, b"a", 0.1, _NOON.date(), _NOON.replace(tzinfo=None), ("a",), ()]
 keys = (
-    st.sampled_from(["a", "b", "", "\x06", "é", "\udc80", 1, True, 1.0, None, 1 << 80, ("a", 1), b"a"])
-    | st.text(max_size=3) | st.integers(-20, 20) | st.floats(allow_nan=False, width=16)
+    st.sampled_from([*itertools.chain.from_iterable(EQUAL_KEYS), *OTHER_KEYS])
+    | st.sampled_from(EQUAL_KEYS[0] + EQUAL_KEYS[6]) | st.sampled_from([1, "a"])
+    | st.text(max_size=3) | st.integers(-20, 20) | st.floats(width=16)
 )  # fmt: skip
 
 
@@ -90,7 +139,10 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
         with (
             patch("jobrunner.shuffle.map_side.buffer.ROWS_MAX", 6),
             patch("jobrunner.shuffle.map_side.combiner.ROWS_MAX", 6),
+            patch("jobrunner.shuffle.map_side.combiner._SINGLES_MAX", 2),
             patch("jobrunner.shuffle.map_side.buffer.CHUNK", 3),
+            patch("jobrunner.shuffle.map_side.buffer._CACHE_ENTRY_BYTES", 0),
+            patch("jobrunner.functions.keys._FEW_KEYS", 2),
             patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
         ):
             test(*args, **kwargs)

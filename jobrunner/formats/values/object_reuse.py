@@ -25,7 +25,7 @@ from jobrunner.errors import TaskError
 
 SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
 
-_IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
+IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
 _CONTAINERS = (list, dict, np.ndarray)
 _LARGE_BYTES = 65_536
 
@@ -47,7 +47,7 @@ def take_until_mutable(source: Iterator[Any], count: int) -> list[Any]:
             for pair in islice(source, min(SIZE_CHECK_PAIRS, count - start)):
                 take(pair)
                 _, value = pair
-                if type(value) not in _IMMUTABLE and not is_immutable(value):
+                if type(value) not in IMMUTABLE and not is_immutable(value):
                     return some
             if len(some) < start + SIZE_CHECK_PAIRS or is_large(some[-1]):
                 break
@@ -84,8 +84,8 @@ def is_immutable_pair(pair: Any) -> bool:
 def is_immutable(value: Any) -> bool:
     """Return True if a value is immutable. Tuples are checked recursively."""
     if type(value) is tuple:
-        return _IMMUTABLE.issuperset(map(type, value)) or all(map(is_immutable, value))
-    return type(value) in _IMMUTABLE or isinstance(value, Number)  # Covers numpy scalars, fractions and so on.
+        return IMMUTABLE.issuperset(map(type, value)) or all(map(is_immutable, value))
+    return type(value) in IMMUTABLE or isinstance(value, Number)  # Covers numpy scalars, fractions and so on.
 
 
 def copy_containers(pair: Any) -> tuple[Any, Any]:

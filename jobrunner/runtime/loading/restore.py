@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import Fatal
-from jobrunner.functions import local_classes
+from jobrunner.functions.pickling import register_classes
 from jobrunner.planner.code_bundle import MAIN_ALIAS, CachedFunction
 from jobrunner.runtime.loading.fingerprint import MISSING, Fingerprinter, look_up
 from jobrunner.runtime.loading.importing import warn
@@ -128,7 +128,7 @@ class _Restorer(Fingerprinter):
         for name in snapshot.submodules:
             with contextlib.suppress(ImportError):  # The name may refer to an attribute instead of a submodule.
                 importlib.import_module(name)
-        local_classes.register([self._class(number) for number in range(len(snapshot.classes))])
+        register_classes([self._class(number) for number in range(len(snapshot.classes))])
         self._set_internals(is_last_try=False)
         # Compare all values before replacing any, because one may contain another.
         imported = [self._find_equal(value) for value in snapshot.values]

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from pathlib import Path
 from types import TracebackType
-from typing import BinaryIO
+from typing import BinaryIO, Final, Literal
 
 import msgspec
 
@@ -34,7 +34,9 @@ from jobrunner.protocol.worker import BlockOffer
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
-_MAGIC = b"JRBLOCK1"
+ROWS_VERSION: Final = 2  # Of the encoding of keys and values. Workers must not exchange rows of different versions.
+
+_MAGIC = b"JRBLOCK%d" % ROWS_VERSION
 _TRAILER = struct.Struct("<QII8s")
 
 
@@ -270,6 +272,7 @@ class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stage: str
     reducer: int
     maps: list[tuple[int, int, int]]  # (partition, attempt, token)
+    rows_version: Literal[2]  # ROWS_VERSION
 
 
 class Status(IntEnum):

@@ -8,14 +8,22 @@ Source: Knuth, The Art of Computer Programming, volume 3, section 5.4.1 (merging
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, repeat
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+import pyarrow as pa
+
+from jobrunner.arrow import numbers_of
+from jobrunner.files import make_directories
+from jobrunner.functions.keys import encode_ints
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.files.blocks import PartitionFile
-from jobrunner.shuffle.files.runs import FileRun, Run, write_partition
-from jobrunner.shuffle.kernels.columns import concat_rows
+from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
+from jobrunner.shuffle.kernels.columns import ENCODED, concat_rows, encode_values, make_rows, rows_bytes, values_list
 from jobrunner.shuffle.kernels.fold import fold_sorted
+from jobrunner.shuffle.kernels.groups import sorted_values
 from jobrunner.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
@@ -176,3 +184,46 @@ def fold_batches(batches: Iterable[Any], reducer: BuiltinReducer) -> Iterator[An
             yield rows.slice(0, len(rows) - 1)
     if held is not None:
         yield held
+
+
+def sort_group(limits: ShufflePlan, scratch: Path, key: Any, batches: Iterator[Any]) -> Iterator[list[Any]]:
+    """Yield the values of one key's rows, stably sorted, in lists. Raises BadValue.
+
+    A group that is too large to hold as Python objects is sorted externally, in a subdirectory of `scratch`.
+    """
+    held = _take_bytes(batches, limits.buffer_bytes // 16)
+    more = next(batches, None)
+    if more is None:
+        yield sorted_values(key, list(chain.from_iterable(values_list(rows.column("value")) for rows in held)))
+        return
+    keyed = (_keyed_by_value(key, rows.column("value")) for rows in chain(held, [more], batches))
+    make_directories(scratch, levels=2)
+    with TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
+        runs: list[Run] = []
+        while held := _take_bytes(keyed, limits.buffer_bytes // 4):
+            rows = concat_rows(held)
+            run = RowsRun(rows, sort_order(rows.column("key")), limits)
+            runs.append(_write_run(Path(directory, f"{len(runs)}.run"), [run], limits, None))
+        del rows, run
+        for rows in merge_all(runs, limits, Path(directory)):
+            yield values_list(rows.column("value"))
+
+
+def _take_bytes(batches: Iterator[Any], bytes_max: int) -> list[Any]:
+    """Take batches until their size reaches `bytes_max`."""
+    taken, size = [], 0
+    for rows in batches:
+        taken.append(rows)
+        size += rows_bytes(rows)
+        if size >= bytes_max:
+            break
+    return taken
+
+
+def _keyed_by_value(key: Any, values: Any) -> Any:
+    """Return rows whose keys are the canonical encodings of their values."""
+    if values.type == ENCODED:
+        return make_rows(values, values)
+    if pa.types.is_int64(values.type):
+        return make_rows(encode_ints(numbers_of(values)), values)
+    return make_rows(encode_values(repeat(key), values_list(values), why="sort_values"), values)

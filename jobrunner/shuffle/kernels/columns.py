@@ -1,45 +1,138 @@
-"""Shuffle rows: Arrow record batches with the columns `key` (binary, encoded by functions/keys.py) and `value`.
+"""Shuffle rows: Arrow record batches with the columns `key`, `value` and, if any row needs it, `original`.
+
+`key` is the canonical encoding of functions/keys.py, which all equal keys share. `original` is the key as user code
+emitted it, pickled, and is empty if the key can be decoded instead. The type of `value` depends only on the values:
 
     int64, float64          all values are 64-bit ints, or all are floats
     struct(total, count)    partial results of Mean(), tuples in Python; total is int64 or float64
-    binary                  values encoded like keys: strings, bytes and nulls from tables, and sorted values
-    large_binary            pickled values, for everything else
+    binary                  values encoded like keys: all are strings, all are bytes, or all are None
+    large_binary            pickled values (functions/pickling.py), for everything else
 
-The type of a value column depends only on its values. This module also decodes rows to plain columns, and builds and
-splits composite keys.
+This module also decodes rows to plain columns, and builds and splits composite keys.
 """
 
-import pickle
 from array import array
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from types import NoneType
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import binary_column, binary_scalar, number_column
-from jobrunner.functions import local_classes
-from jobrunner.functions.keys import UnsupportedKey, decode_keys, encode_key, encode_keys, fixed_width, without_tags
+from jobrunner.arrow import binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.formats.values.object_reuse import IMMUTABLE
+from jobrunner.functions.keys import (
+    DECODABLE,
+    UnsupportedKey,
+    decode_keys,
+    encode_key,
+    encode_keys,
+    fixed_width,
+    normalize_key,
+    without_tags,
+)
+from jobrunner.functions.pickling import RowPickler, load_rows
 from jobrunner.functions.reducers import BadValue
 
 PICKLED = pa.large_binary()
 ENCODED = pa.binary()
-_UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError)
+_ENCODED_LENGTH_MAX = 1 << 26  # Total length of the strings in one new ENCODED column, whose offsets have 32 bits.
 
 
-def rows_schema(value_type: Any) -> Any:
-    return pa.schema([("key", pa.binary()), ("value", value_type)])
+def make_rows(keys: Any, values: Any, originals: Any = None) -> Any:
+    """Build a pa.RecordBatch from columns of equal length."""
+    if originals is None or not column_bytes(originals):
+        return pa.RecordBatch.from_arrays([keys, values], names=["key", "value"])
+    return pa.RecordBatch.from_arrays([keys, values, originals], names=["key", "value", "original"])
 
 
-def make_rows(keys: Any, values: Any) -> Any:
-    """Build a pa.RecordBatch from key and value columns of equal length."""
-    return pa.RecordBatch.from_arrays([keys, values], schema=rows_schema(values.type))
+@dataclass(frozen=True, slots=True)
+class KeyColumns:
+    """The `key` and `original` columns of some rows."""
+
+    encoded: Any
+    originals: Any = None
+
+    def __len__(self) -> int:
+        return len(self.encoded)
+
+    @property
+    def bytes(self) -> int:
+        return column_bytes(self.encoded) + (0 if self.originals is None else column_bytes(self.originals))
+
+    def sizes(self) -> Any:
+        """Return the size of each key in bytes, as an int64 array."""
+        return np.diff(column_offsets(self.encoded) + (0 if self.originals is None else column_offsets(self.originals)))
+
+    def take(self, indices: Any) -> "KeyColumns":
+        """Return the keys at the given indices, an Arrow array."""
+        return KeyColumns(self.encoded.take(indices), None if self.originals is None else self.originals.take(indices))
+
+    def with_values(self, values: Any) -> Any:
+        """Return rows with these keys."""
+        return make_rows(self.encoded, values, self.originals)
+
+    def to_list(self) -> list[Any]:
+        """Return the keys as user code emitted them."""
+        if self.originals is None:
+            return decode_keys(self.encoded)
+        originals = _load_pickles(self.originals)
+        if len(originals) == len(self):
+            return originals
+        is_decodable = np.diff(column_offsets(self.originals)) == 0
+        sources = iter(originals), iter(decode_keys(self.encoded.take(number_column(np.flatnonzero(is_decodable)))))
+        return [next(sources[choice]) for choice in is_decodable.tolist()]
 
 
-def value_column(values: Sequence[Any]) -> Any:
-    """Return the values as a column of the narrowest type that round-trips them exactly."""
-    kinds = set(map(type, values))
+def key_columns(keys: Sequence[Any]) -> KeyColumns:
+    """Encode a list of keys. Raises UnsupportedKey."""
+    encoded = encode_keys(keys)
+    if DECODABLE.issuperset(map(type, keys)):
+        return KeyColumns(encoded)
+    pickler = RowPickler()
+    try:
+        originals = pickler.dump_immutable(keys)
+    except BadValue:
+        originals = [_pickle_key(pickler, key) for key in keys]
+    return KeyColumns(encoded, binary_column(originals, PICKLED))
+
+
+def _pickle_key(pickler: RowPickler, key: Any) -> bytes:
+    try:
+        return pickler.dump(key)
+    except BadValue:  # For example, a string that refers to the document that it was parsed from.
+        return pickler.dump(normalize_key(key))
+
+
+def keys_of(rows: Any) -> KeyColumns:
+    """Return the key columns of rows."""
+    return KeyColumns(rows.column(0), rows.column(2) if rows.num_columns == 3 else None)
+
+
+def concat_keys(parts: Sequence[KeyColumns]) -> KeyColumns:
+    """Concatenate one or more key columns."""
+    if len(parts) == 1:
+        return parts[0]
+    encoded = pa.concat_arrays([part.encoded for part in parts])
+    if all(part.originals is None for part in parts):
+        return KeyColumns(encoded)
+    originals = [_empty_rows(len(part)) if part.originals is None else part.originals for part in parts]
+    return KeyColumns(encoded, pa.concat_arrays(originals))
+
+
+def _empty_rows(count: int) -> Any:
+    return pa.Array.from_buffers(PICKLED, count, [None, pa.py_buffer(np.zeros(count + 1, np.int64)), pa.py_buffer(b"")])
+
+
+def value_column(values: Sequence[Any], kind: type | None = None) -> Any:
+    """Return the values as a column of the narrowest type that round-trips them exactly. Raises BadValue.
+
+    `kind` is the type of all values, if it is known.
+    """
+    kinds = {kind} if kind else set(map(type, values))
     if kinds <= {int}:
         try:
             return number_column(np.array(array("q", values)))
@@ -47,46 +140,71 @@ def value_column(values: Sequence[Any]) -> Any:
             pass
     if kinds == {float}:
         return number_column(np.array(values, np.float64))
-    return pickled_column(pickle_all(values))
+    if kinds == {NoneType} or (kinds in ({str}, {bytes}) and sum(map(len, values)) <= _ENCODED_LENGTH_MAX):
+        return encode_keys(values)
+    return _pickle_all(values, are_immutable=kinds <= IMMUTABLE)
 
 
-def pickle_all(values: Sequence[Any]) -> list[bytes]:
-    """Pickle each value. Raises BadValue naming the first one that cannot be pickled."""
-    try:
-        return [pickle.dumps(value, 5) for value in values]
-    except _UNPICKLABLE:
-        return list(map(pickle_one, values))
+def _pickle_all(values: Sequence[Any], *, are_immutable: bool) -> Any:
+    captured = CapturedValues()
+    if are_immutable:
+        captured.values += values
+    else:
+        deque(map(captured.add, values), 0)
+    return captured.column()
 
 
-def pickle_one(value: Any) -> bytes:
-    """Pickle a value. Raises BadValue on failure."""
-    try:
-        try:
-            return pickle.dumps(value, 5)
-        except _UNPICKLABLE:
-            return local_classes.dumps(value)
-    except _UNPICKLABLE as error:
-        kind = type(value).__name__
-        raise BadValue(f"value {value!r:.200} of type {kind} cannot be pickled: {error}") from error
+class CapturedValues:
+    """Values as they were when they were added, for a pickled column.
+
+    Mutable values are pickled at once. The others, which callers may also append to `values`, are pickled together.
+    """
+
+    def __init__(self) -> None:
+        self.values: list[Any] = []  # With None in place of mutable values.
+        self.bytes = 0  # Size of the pickles so far.
+        self._pickles: dict[int, bytes] = {}
+        self._pickler = RowPickler()
+
+    def add(self, value: Any) -> None:
+        """Add a value. Raises BadValue."""
+        if type(value) in IMMUTABLE or (type(value) is tuple and IMMUTABLE.issuperset(map(type, value))):
+            self.values.append(value)
+        else:
+            self.add_mutable(value)
+
+    def add_mutable(self, value: Any) -> None:
+        """Add a value by pickling it. Raises BadValue."""
+        row = self._pickles[len(self.values)] = self._pickler.dump(value)
+        self.values.append(None)
+        self.bytes += len(row)
+
+    def column(self) -> Any:
+        """Return all values as a column. Raises BadValue."""
+        if len(self._pickles) == len(self.values):
+            return binary_column(list(self._pickles.values()), PICKLED)
+        rows = self._pickler.dump_immutable(self.values)
+        for index, row in self._pickles.items():
+            rows[index] = row
+        return binary_column(rows, PICKLED)
 
 
-def pickled_column(pickles: Sequence[bytes]) -> Any:
-    return binary_column(pickles, PICKLED)
+def _load_pickles(column: Any) -> list[Any]:
+    """Load the non-empty rows of a pickled column."""
+    if not column_bytes(column):
+        return []
+    offsets = np.frombuffer(column.buffers()[1], np.int64)
+    return load_rows(memoryview(column.buffers()[2])[offsets[column.offset] : offsets[column.offset + len(column)]])
 
 
-def as_pickled(rows: Any) -> Any:
-    """Return the same rows with pickled values."""
-    values = rows.column("value")
-    if values.type == PICKLED:
-        return rows
-    return make_rows(rows.column("key"), pickled_values(values))
-
-
-def pickled_values(values: Any) -> Any:
-    """Return a value column with all values pickled."""
-    if values.type == PICKLED:
-        return values
-    return pickled_column([pickle.dumps(value, 5) for value in values_list(values)])
+def concat_values(columns: Sequence[Any]) -> Any:
+    """Concatenate one or more value columns. Values are pickled if their types differ."""
+    if len({column.type for column in columns}) > 1:
+        columns = [
+            column if column.type == PICKLED else _pickle_all(values_list(column), are_immutable=True)
+            for column in columns
+        ]
+    return columns[0] if len(columns) == 1 else pa.concat_arrays(columns)
 
 
 def mean_column(totals: Any, counts: Any = None) -> Any:
@@ -105,37 +223,25 @@ def values_list(values: Any) -> list[Any]:
     if values.type == ENCODED:
         return decode_keys(values)
     if is_mean(values):
-        return list(zip(values.field(0).to_pylist(), values.field(1).to_pylist(), strict=True))
-    plain: list[Any] = values.to_pylist()
-    return list(map(pickle.loads, plain)) if values.type == PICKLED else plain
-
-
-def one_type(types: Sequence[Any]) -> Any:
-    """Return the value type that can hold all the given types, or int64 if there are none."""
-    distinct = set(types)
-    if not distinct:
-        return pa.int64()
-    return distinct.pop() if len(distinct) == 1 else PICKLED
+        return list(zip(values_list(values.field(0)), values_list(values.field(1)), strict=True))
+    return _load_pickles(values) if values.type == PICKLED else numbers_of(values).tolist()
 
 
 def concat_rows(batches: Sequence[Any]) -> Any:
     """Concatenate one or more batches into a pa.RecordBatch. Values are pickled if their types differ."""
     if len(batches) == 1:
         return batches[0]
-    if one_type([batch.schema.field("value").type for batch in batches]) == PICKLED:
-        batches = [as_pickled(batch) for batch in batches]
-    columns = [pa.concat_arrays([batch.column(i) for batch in batches]) for i in range(2)]
-    return pa.RecordBatch.from_arrays(columns, schema=batches[0].schema)
+    return concat_keys(list(map(keys_of, batches))).with_values(concat_values([rows.column(1) for rows in batches]))
 
 
 def rows_bytes(rows: Any) -> int:
     """Return the size of keys and values, plus 8 bytes per row for offsets. Independent of the buffer layout."""
-    return _size(rows.column("key")) + _size(rows.column("value")) + 8 * len(rows) if len(rows) else 0
+    return sum(map(column_bytes, rows.columns)) + 8 * len(rows) if len(rows) else 0
 
 
 def largest_row(rows: Any) -> tuple[int, int]:
     """Return the index of the largest row and its size, measured as in `rows_bytes`."""
-    sizes = np.diff(_ends(rows.column("key")) + _ends(rows.column("value")), prepend=0) + 8
+    sizes = np.diff(sum(map(_ends, rows.columns)), prepend=0) + 8
     row = int(sizes.argmax())
     return row, int(sizes[row])
 
@@ -145,11 +251,12 @@ def cut_rows(rows: Any, *, rows_max: int, bytes_max: int) -> Iterator[Any]:
     count = len(rows)
     if count == 0:
         return
-    if rows_bytes(rows) * min(rows_max, count) <= bytes_max * count and rows.column("value").type != PICKLED:
+    size = rows_bytes(rows)
+    if size <= bytes_max or (size * rows_max <= bytes_max * count and not _is_binary(rows.column("value"))):
         for start in range(0, count, rows_max):
             yield rows.slice(start, rows_max)
         return
-    ends = _ends(rows.column("key")) + _ends(rows.column("value")) + np.arange(1, count + 1) * 8
+    ends = sum(map(_ends, rows.columns)) + np.arange(1, count + 1) * 8
     start, base = 0, 0
     while start < count:
         stop = int(np.searchsorted(ends, base + bytes_max, side="right"))
@@ -183,8 +290,9 @@ def _is_binary(column: Any) -> bool:
     return bool(pa.types.is_binary(column.type) or pa.types.is_large_binary(column.type))
 
 
-def _size(column: Any) -> int:
-    if not _is_binary(column):
+def column_bytes(column: Any) -> int:
+    """Return the size of a column's data, without offsets."""
+    if not len(column) or not _is_binary(column):
         return _fixed_bytes(column) * len(column)
     kind = np.int64 if pa.types.is_large_binary(column.type) else np.int32
     offsets = np.frombuffer(column.buffers()[1], kind)
@@ -214,6 +322,8 @@ def plain_columns(rows: Any) -> tuple[Any, Any] | None:
 
     Return None if a column has mixed or other types; the caller must then convert to Python values.
     """
+    if keys_of(rows).originals is not None:
+        return None
     keys, values = _plain(rows.column("key")), rows.column("value")
     if values.type == ENCODED:
         values = _plain(values)
@@ -227,7 +337,7 @@ def plain_cells(rows: Any) -> tuple[Any, Any] | None:
 
     Return None unless each column is either all bytes of equal length or all None.
     """
-    if rows.column("value").type != ENCODED:
+    if rows.column("value").type != ENCODED or keys_of(rows).originals is not None:
         return None
     keys, values = (_cells(rows.column(i)) for i in range(2))
     return None if keys is None or values is None else (keys, values)
@@ -269,18 +379,17 @@ def _without_tag(column: Any) -> Any:
     return without_tags(column)
 
 
-# --- composite keys ---
-# A composite key encodes key and value together, so that sorting by it also sorts each key's values.
+# A composite key encodes key and value together, so that Distinct() can drop duplicate values by folding equal rows.
 #
 #     composite key = encoded key, each 00 replaced by 00 ff │ 00 │ encoded value
 #
-# Sorting, spilling and merging need no special handling; only partitioning and grouping use the key alone.
-# `sort_values` and Distinct() use composite keys. The value column of such rows is 0.
+# Sorting, spilling and merging need no special handling; only partitioning and grouping use the key alone. Each key
+# also has a header row with an empty value. It sorts before the key's other rows, and holds the original key.
 
 _END = b"\x00"
 
 
-def encode_values(keys: Sequence[Any], values: Sequence[Any], *, why: str) -> Any:
+def encode_values(keys: Iterable[Any], values: Sequence[Any], *, why: str) -> Any:
     """Encode values with the key encoding, as a pa.BinaryArray.
 
     Raises BadValue naming the key, the value and `why`, the option that requires this encoding.
@@ -288,7 +397,7 @@ def encode_values(keys: Sequence[Any], values: Sequence[Any], *, why: str) -> An
     try:
         return encode_keys(values)
     except UnsupportedKey as error:
-        for key, value in zip(keys, values, strict=True):
+        for key, value in zip(keys, values, strict=False):
             try:
                 encode_key(value)
             except UnsupportedKey:
@@ -299,34 +408,25 @@ def encode_values(keys: Sequence[Any], values: Sequence[Any], *, why: str) -> An
 
 
 def compose(keys: Any, values: Any) -> Any:
-    """Combine encoded keys and encoded values into a column of composite keys."""
+    """Combine encoded keys and encoded values, a column or a scalar, into a column of composite keys."""
     if len(keys) == 0:
         return keys
     nested = pc.replace_substring(keys, _END, b"\x00\xff")
     return pc.binary_join_element_wise(nested, values, binary_scalar(_END))
 
 
-def split_composite(column: Any) -> tuple[Any, Any]:
-    """Return the encoded keys and the encoded values of a column of composite keys."""
+def key_prefixes(column: Any) -> Any:
+    """Return the encoded keys of a column of composite keys."""
     count = len(column)
     if count == 0:
-        return column, column
+        return column
     offsets = column_offsets(column)
     raw = np.frombuffer(column.buffers()[2], np.uint8)[: offsets[-1]]
     zeros = np.flatnonzero(raw == 0)
     # A zero byte within the key is followed by ff. The terminating zero is followed by a tag, which is less than ff.
     zeros = zeros[raw[np.minimum(zeros + 1, len(raw) - 1)] != 0xFF]
-    cuts = np.empty(3 * count + 1, np.int32)
-    cuts[0::3] = offsets
-    cuts[1::3] = zeros[np.searchsorted(zeros, offsets[:-1])]
-    cuts[2::3] = cuts[1::3] + 1
-    parts = pa.Array.from_buffers(pa.binary(), 3 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
-    positions = np.arange(0, 3 * count, 3)
-    keys = pc.replace_substring(parts.take(number_column(positions)), b"\x00\xff", _END)
-    return keys, parts.take(number_column(positions + 2))
-
-
-def split_batches(batches: Iterable[Any]) -> Iterator[Any]:
-    """Convert rows with composite keys to rows of keys and encoded values (a `pa.binary()` column)."""
-    for batch in batches:
-        yield make_rows(*split_composite(batch.column("key")))
+    cuts = np.empty(2 * count + 1, np.int32)
+    cuts[0::2] = offsets
+    cuts[1::2] = zeros[np.searchsorted(zeros, offsets[:-1])]
+    parts = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
+    return pc.replace_substring(parts.take(number_column(np.arange(0, 2 * count, 2))), b"\x00\xff", _END)

@@ -4,19 +4,31 @@ Sums never overflow: int64 is used only if max(abs) * rows is below 2^63, and Py
 row order, so the sum is the same on every machine.
 """
 
+from bisect import bisect_left
+from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import aggregate, binary_column, number_column, numbers_of
-from jobrunner.functions.keys import decode_key, decode_keys
+from jobrunner.arrow import aggregate, number_column, numbers_of
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
-from jobrunner.shuffle.kernels.columns import is_mean, make_rows, mean_column, value_column, values_list
+from jobrunner.shuffle.kernels.columns import (
+    KeyColumns,
+    is_mean,
+    key_prefixes,
+    keys_of,
+    make_rows,
+    mean_column,
+    value_column,
+    values_list,
+)
 from jobrunner.shuffle.kernels.key_counts import as_array, count_rows
 from jobrunner.shuffle.kernels.sorting import sort_rows
 
+_DECODED_ROWS = 4_096
 _KERNELS: dict[type[BuiltinReducer], str] = {Sum: "sum", Count: "sum", Min: "min", Max: "max", Distinct: "min"}
 _UFUNCS: dict[type[BuiltinReducer], Any] = {
     Sum: np.add,
@@ -31,42 +43,44 @@ def fold_rows(rows: Any, reducer: BuiltinReducer) -> Any:
     """Fold partial results into one row per key, in no particular order. Raises BadValue naming key and value."""
     if len(rows) == 0:
         return rows
-    if isinstance(reducer, First):
-        return _fold_firsts(sort_rows(rows))
-    if vectorises(rows.column("value"), reducer):
-        if is_mean(rows.column("value")):
-            return _fold_means(rows)
-        if isinstance(reducer, Sum | Count) and (each := constant(rows.column("value"))) is not None:
-            counted = count_rows(rows.column("key"))
-            return make_rows(counted.column("key"), number_column(numbers_of(counted.column("value")) * each))
-        kernel = _KERNELS[type(reducer)]
-        grouped = aggregate(pa.Table.from_batches([rows]), [("value", kernel)])
-        grouped = grouped.combine_chunks()
-        return make_rows(as_array(grouped.column("key")), as_array(grouped.column(f"value_{kernel}")))
-    return _fold_one_by_one(rows, reducer)
+    if isinstance(reducer, First) or not vectorises(rows.column("value"), reducer):
+        return fold_sorted(sort_rows(rows), reducer)
+    return with_first_originals(_fold_by_hash(rows, reducer), keys_of(rows))
+
+
+def _fold_by_hash(rows: Any, reducer: BuiltinReducer) -> Any:
+    if is_mean(rows.column("value")):
+        return _fold_means(rows)
+    if isinstance(reducer, Sum | Count) and (each := constant(rows.column("value"))) is not None:
+        counted = count_rows(rows.column("key"))
+        return make_rows(counted.column("key"), number_column(numbers_of(counted.column("value")) * each))
+    kernel = _KERNELS[type(reducer)]
+    grouped = aggregate(pa.Table.from_batches([rows]), [("value", kernel)]).combine_chunks()
+    return make_rows(as_array(grouped.column("key")), as_array(grouped.column(f"value_{kernel}")))
+
+
+def with_first_originals(folded: Any, keys: KeyColumns) -> Any:
+    """Give each folded row the original of the first equal key in `keys`."""
+    if keys.originals is None:
+        return folded
+    firsts = pc.index_in(folded.column("key"), value_set=keys.encoded)
+    return make_rows(folded.column("key"), folded.column("value"), keys.originals.take(firsts))
 
 
 def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
-    """Fold rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
-    if isinstance(reducer, First):
-        return _fold_firsts(rows)
-    if len(rows) < 2 or not vectorises(rows.column("value"), reducer):
-        return _fold_one_by_one(rows, reducer)
-    if is_mean(rows.column("value")):
-        return sort_rows(_fold_means(rows))
-    if pa.types.is_float64(rows.column("value").type) and isinstance(reducer, Sum):
-        # numpy does not add in row order. Arrow does, but does not preserve key order.
-        return sort_rows(fold_rows(rows, reducer))
-    firsts = group_starts(rows.column("key"))
+    """Fold non-empty rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
+    firsts, values = group_starts(rows.column("key")), rows.column("value")
     if len(firsts) == len(rows):
         return rows
-    folded = _UFUNCS[type(reducer)].reduceat(numbers_of(rows.column("value")), firsts)
-    return make_rows(rows.column("key").take(number_column(firsts)), number_column(folded))
-
-
-def _fold_firsts(rows: Any) -> Any:
-    """Return the first row of each key, from sorted rows."""
-    return rows.take(number_column(group_starts(rows.column("key")))) if len(rows) > 1 else rows
+    if isinstance(reducer, First):
+        return rows.take(number_column(firsts))
+    if not vectorises(values, reducer):
+        return _fold_in_python(rows, firsts, reducer, reducer.fold)
+    if is_mean(values) or (pa.types.is_float64(values.type) and isinstance(reducer, Sum)):
+        # numpy does not add in row order. Arrow does, but does not preserve key order.
+        return sort_rows(fold_rows(rows, reducer))
+    folded = _UFUNCS[type(reducer)].reduceat(numbers_of(values), firsts)
+    return keys_of(rows).take(number_column(firsts)).with_values(number_column(folded))
 
 
 def _fold_means(rows: Any) -> Any:
@@ -80,26 +94,48 @@ def _fold_means(rows: Any) -> Any:
 
 def gather_rows(rows: Any, reducer: TopK) -> Any:
     """Convert map values to partial results, one row per key, sorted by key. Raises BadValue naming the key."""
-    rows = sort_rows(rows)
     if len(rows) == 0:
         return rows
-    firsts = group_starts(rows.column("key"))
-    keys = rows.column("key").take(number_column(firsts))
-    values, ends = values_list(rows.column("value")), [*firsts.tolist()[1:], len(rows)]
-    gathered: list[Any] = []
-    for start, end in zip(firsts.tolist(), ends, strict=True):
+    rows = sort_rows(rows)
+    return _fold_in_python(rows, group_starts(rows.column("key")), reducer, reducer.gather)
+
+
+def _fold_in_python(rows: Any, firsts: Any, reducer: BuiltinReducer, fold: Callable[[list[Any]], Any]) -> Any:
+    """Apply `fold` to the values of each key of sorted rows. `firsts` holds the first row of each key."""
+    keys, column = keys_of(rows).take(number_column(firsts)), rows.column("value")
+    folded: list[Any] = []
+    base, values = 0, list[Any]()
+    for start, end in pairwise([*firsts.tolist(), len(rows)]):
+        if end > base + len(values):  # Python objects are much larger than rows, so decode only a few at a time.
+            base, values = start, values_list(column.slice(start, max(end - start, _DECODED_ROWS)))
+        group = values[start - base : end - base]
         try:
-            gathered.append(reducer.gather(values[start:end]))
+            folded.append(fold(group))
         except TypeError as error:
-            raise reducer.refuse(decode_keys(keys)[len(gathered)], values[start:end], error) from error
-    return make_rows(keys, value_column(gathered))
+            (key,) = keys.take(number_column(np.array([len(folded)]))).to_list()
+            raise reducer.refuse(key, _first_refused(group, fold), error) from error
+    return keys.with_values(value_column(folded))
 
 
-def count_groups(rows: Any) -> Any:
-    """Return a sorted (key, row count) row for each key of sorted rows."""
-    firsts = group_starts(rows.column("key"))
-    counts = np.diff(np.append(firsts, len(rows)))
-    return make_rows(rows.column("key").take(number_column(firsts)), number_column(counts.astype(np.int64)))
+def _first_refused(values: list[Any], fold: Callable[[list[Any]], Any]) -> Any:
+    """Return the last value of the shortest prefix that cannot be folded."""
+
+    def fails(count: int) -> bool:
+        try:
+            fold(values[: count + 1])
+        except TypeError:
+            return True
+        return False
+
+    return values[bisect_left(range(len(values) - 1), True, key=fails)]
+
+
+def count_distinct(rows: Any) -> Any:
+    """Return a (key, number of values) row for each key of sorted rows with distinct composite keys."""
+    keys = key_prefixes(rows.column("key"))
+    firsts = group_starts(keys)
+    counts = number_column(np.add.reduceat(numbers_of(rows.column("value")), firsts))
+    return KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts)).with_values(counts)
 
 
 def group_starts(keys: Any) -> Any:
@@ -141,17 +177,3 @@ def _sums_fit(values: Any) -> bool:
         return True
     numbers = numbers_of(values)
     return max(-int(numbers.min()), int(numbers.max())) * len(values) < 1 << 63
-
-
-def _fold_one_by_one(rows: Any, reducer: BuiltinReducer) -> Any:
-    totals: dict[bytes, Any] = {}
-    merge = reducer.merge
-    for key, value in zip(rows.column("key").to_pylist(), values_list(rows.column("value")), strict=True):
-        if key in totals:
-            try:
-                totals[key] = merge(totals[key], value)
-            except TypeError as error:
-                raise reducer.refuse(decode_key(key), value, error) from error
-        else:
-            totals[key] = value
-    return make_rows(binary_column(list(totals)), value_column(list(totals.values())))

@@ -2,182 +2,238 @@
 
 A function receives a single-use iterator over a key's values. Iterating a second time, or after the function has
 returned, raises an error instead of silently yielding nothing.
+
+A batch is decoded at once, and the groups that end in it are slices of one list. Only its last group, which may
+continue in any number of later batches, is streamed.
 """
 
-import pickle
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from itertools import chain, repeat
+from operator import length_hint
 from typing import Any
+
+import numpy as np
 
 from jobrunner.arrow import number_column
 from jobrunner.errors import TaskError
-from jobrunner.functions.keys import decode_keys
-from jobrunner.shuffle.kernels.columns import ENCODED, PICKLED
+from jobrunner.functions.keys import has_native_order
+from jobrunner.functions.user_function import UserFunction, items_of
+from jobrunner.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
 from jobrunner.shuffle.kernels.fold import group_starts
+from jobrunner.shuffle.kernels.sorting import sort_order
+
+NO_KEY: Any = object()
+_EXPIRED: Any = object()
+_STREAMED = 1 << 62  # The size of a group whose end has not been read yet.
+
+# Takes a key and its rows in batches, and yields its values in sorted order, in lists.
+GroupSorter = Callable[[Any, Iterator[Any]], Iterator[list[Any]]]
 
 
 class ReadTwice(TaskError):
     """User code iterated over an exhausted or expired iterator."""
 
 
-class ReadOnce:
+def _describe(key: Any) -> str:
+    return "records" if key is NO_KEY else f"values of key {key!r:.200}"
+
+
+def _too_late(key: Any) -> ReadTwice:
+    return ReadTwice(f"the {_describe(key)} were read after their group ended: keep a list of them, not the iterator")
+
+
+class Values:
     """An iterator for user code that raises ReadTwice if a new loop starts after it is exhausted.
 
-    `iter()` returns a plain iterator without this check.
+    `iter()` returns a plain iterator without this check. One instance is created per key, so there is no `__init__`:
+    set `source` to a list or a Stream, and `key`. Setting `items` to _EXPIRED invalidates the iterator.
     """
 
-    __slots__ = ("_ended", "_items")
-
-    def __init__(self, parts: Iterable[Iterable[Any]]) -> None:
-        self._ended = False
-        self._items: Iterator[Any] = chain.from_iterable(self._until_end(parts))
-
-    def _until_end(self, parts: Iterable[Iterable[Any]]) -> Iterator[Iterable[Any]]:
-        yield from parts
-        self._ended = True
+    source: "list[Any] | Stream"
+    key: Any = NO_KEY
+    items: Any = None
 
     def __iter__(self) -> Iterator[Any]:
-        if self._ended:
+        if self.items is None:
+            self.items = iter(self.source)
+        elif self.items is _EXPIRED:
+            raise _too_late(self.key)
+        elif self._is_exhausted():
             raise ReadTwice(
-                f"the {self._name()} were already consumed: to iterate over them again, convert them to a list "
+                f"the {_describe(self.key)} were already consumed: to iterate over them again, convert them to a list "
                 "first; to continue where another loop stopped, call iter() on them first"
             )
-        return self._items
+        return self.items  # type: ignore[no-any-return]
 
     def __next__(self) -> Any:
-        return next(self._items)
+        if self.items is None:
+            self.items = iter(self.source)
+        elif self.items is _EXPIRED:
+            raise _too_late(self.key)
+        return next(self.items)
+
+    def _is_exhausted(self) -> bool:
+        """Return True if the iterator has raised StopIteration, not merely yielded the last item."""
+        if isinstance(self.source, Stream):
+            return self.source.is_exhausted
+        self.source.append(None)  # A list iterator notices new items until it has raised StopIteration.
+        remaining = length_hint(self.items)
+        self.source.pop()
+        return not remaining
 
     def __reduce__(self) -> Any:
         raise TypeError(repr(self))
 
     def __repr__(self) -> str:
-        return f"<the {self._name()} are an iterator: convert them to a list>"
-
-    def _name(self) -> str:
-        return "records"
+        return f"<the {_describe(self.key)} are an iterator: convert them to a list>"
 
 
-class Values(ReadOnce):
-    """The values of one key."""
+class Stream:
+    """Items that are produced in parts. It can be iterated once."""
 
-    __slots__ = ("_chunk", "_key", "_late")
-
-    def __init__(self, key: Any, groups: "_Groups", part: list[Any], *, last: bool) -> None:
-        self._ended = self._late = False
-        self._key = key
-        self._chunk = part  # The list currently being iterated.
-        self._items = chain.from_iterable(self._chunks(groups, part, last=last))
-
-    def _chunks(self, groups: "_Groups", part: list[Any] | None, *, last: bool) -> Iterator[Iterable[Any]]:
-        """Yield the values in lists.
-
-        Python code runs only between lists, where `groups.look` chooses the length of the next one. `last` is True for
-        the last group of a batch, which may continue in the next batch.
-        """
-        size, look = 1, groups.look
-        while part is not None:
-            start, count = 0, len(part)
-            while start < count:
-                if self._late:
-                    raise self._too_late()
-                self._chunk = chunk = part[start : start + size] if count > 1 else part
-                yield chunk if groups.load_value is None else map(groups.load_value, chunk)
-                start += size
-                size = look(size)
-            if self._late:
-                raise self._too_late()
-            part = groups.more() if last else None
-        self._ended = True
+    def __init__(self, parts: Iterable[Iterable[Any]]) -> None:
+        self.is_exhausted = False
+        self._parts = parts
 
     def __iter__(self) -> Iterator[Any]:
-        if self._late:
-            raise self._too_late()
-        return super().__iter__()
+        return chain.from_iterable(self._until_end())
 
-    def end(self) -> None:
-        """Invalidate the iterator. Any later read raises ReadTwice."""
-        self._late = True
-        self._chunk.clear()
+    def _until_end(self) -> Iterator[Iterable[Any]]:
+        yield from self._parts
+        self.is_exhausted = True
 
-    def _too_late(self) -> ReadTwice:
-        return ReadTwice(f"the {self._name()} were read after their group ended: keep a list of them, not the iterator")
 
-    def _name(self) -> str:
-        return f"values of key {self._key!r:.200}"
+def read_once(parts: Iterable[Iterable[Any]]) -> Values:
+    """Return a single-use iterator over the items of all parts."""
+    items = Values()
+    items.source = Stream(parts)
+    return items
 
 
 def doubled(size: int) -> int:
-    """Return twice the size. This is the default for `look`."""
-    return size * 2
+    """Return twice the size, up to a limit. This is the default for `next_step`."""
+    return min(size * 2, 1 << 20)
 
 
-def grouped(batches: Iterable[Any], look: Callable[[int], int] = doubled) -> Iterator[tuple[Any, Values]]:
-    """Yield (key, values) for each key of a sorted stream.
+class Groups:
+    """A caller of a reduce or combine function for each key of a sorted stream.
 
-    `values` is valid until the next group is requested; unread values are then skipped. `look` is called with the
-    number of values just consumed, and returns how many to consume next.
+    Values are handed over in steps. After each step, `next_step` receives the step's size in values and returns the
+    size of the next one, which lets the caller report progress.
     """
-    cursor = _Groups(iter(batches), look)
-    while cursor.advance():
-        yield cursor.group()
+
+    def __init__(self, next_step: Callable[[int], int] = doubled) -> None:
+        self.key = NO_KEY  # The key of the latest call.
+        self._next_step = next_step
+        self._step = 1
+        self._rest: Any = None  # The rows that follow the streamed group in its last batch.
+
+    def apply(self, function: UserFunction, batches: Iterable[Any], sorter: GroupSorter | None = None) -> Iterator[Any]:
+        """Call the function with each key and its values, and yield the pairs that it emits.
+
+        The key is the first of its group as it was emitted. Values that the function does not read are skipped. With
+        `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue, ReadTwice.
+        """
+        return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
+
+    def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[Any]]:
+        call, is_checked = function.call, function.always_iterable
+        left = self._step  # Values until the next step.
+        for groups in all_groups:
+            for key, source, size in groups:
+                left -= size
+                if left < 0:
+                    self._step = self._next_step(self._step)
+                    left = self._step - size
+                values = Values()
+                self.key = values.key = key
+                if left >= 0:
+                    values.source = source
+                    yield call(key, values) if is_checked else items_of(call(key, values))
+                else:
+                    ended: list[bool] = []
+                    values.source = Stream(self._in_steps(key, iter([source]) if size < _STREAMED else source, ended))
+                    yield items_of(call(key, values))
+                    ended.append(True)
+                values.items = _EXPIRED
+
+    def _groups(self, batches: Iterator[Any], sorter: GroupSorter | None) -> Iterator[Iterable[tuple[Any, Any, int]]]:
+        """Yield iterables of (key, list of values, size), or of (key, iterator of lists, _STREAMED)."""
+        rows = next(batches, None)
+        while rows is not None:
+            starts = group_starts(rows.column(0))
+            keys = (keys_of(rows) if len(starts) == len(rows) else keys_of(rows).take(number_column(starts))).to_list()
+            last_key, last_start = keys.pop(), int(starts[-1])
+            if keys:
+                yield zip(
+                    keys,
+                    _value_lists(keys, rows, starts, sorts=sorter is not None),
+                    np.diff(starts).tolist(),
+                    strict=True,
+                )
+            streamed = self._rows_of_group(rows.slice(last_start), batches)
+            lists = sorter(last_key, streamed) if sorter else (values_list(some[1]) for some in streamed)
+            yield [(last_key, lists, _STREAMED)]
+            deque(streamed, 0)
+            rows = self._rest
+
+    def _rows_of_group(self, rows: Any, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield `rows`, which have one key, and that key's rows in later batches. Then set `_rest`."""
+        key = rows.column(0)[0]
+        while rows is not None and rows.column(0)[len(rows) - 1] == key:
+            yield rows
+            rows = next(batches, None)
+        if rows is not None and rows.column(0)[0] == key:
+            end = int(group_starts(rows.column(0))[1])
+            yield rows.slice(0, end)
+            rows = rows.slice(end)
+        self._rest = rows
+
+    def _in_steps(self, key: Any, lists: Iterator[list[Any]], ended: list[bool]) -> Iterator[Iterable[Any]]:
+        """Yield a group's values in steps. Raises ReadTwice once `ended` is not empty."""
+        while not ended:
+            some = next(lists, None)
+            if some is None:
+                return
+            start = 0
+            while start < len(some) and not ended:
+                step = some[start : start + self._step]
+                start += len(step)
+                yield step
+                if len(step) == self._step:
+                    self._step = self._next_step(self._step)
+        raise _too_late(key)
 
 
-class _Groups:
-    """A cursor over a sorted stream: the current batch as Python lists, and its groups."""
+def _value_lists(keys: list[Any], rows: Any, starts: Any, *, sorts: bool) -> Iterator[list[Any]]:
+    """Return the values of each group of a batch but the last."""
+    bounds = starts.tolist()
+    values = values_list(rows.column(1).slice(0, bounds[-1]))
+    lists = map(values.__getitem__, map(slice, bounds, bounds[1:]))
+    return map(sorted_values, keys, lists, repeat(has_native_order(values))) if sorts else lists
 
-    def __init__(self, batches: Iterator[Any], look: Callable[[int], int]) -> None:
-        self._batches = batches
-        self.look = look
-        self._starts: list[int] = []  # First row of each group, followed by the row count.
-        self._keys: list[Any] = []
-        self._last = b""  # Encoded key of the last group in the batch.
-        self._next = 0  # Index of the next group in the batch.
-        self._current: Values | None = None
 
-    def _load(self) -> bool:
-        """Load the next batch. Return False at the end of the stream."""
-        batch = next(self._batches, None)
-        if batch is None:
-            return False
-        keys, count = batch.column("key"), len(batch)
-        firsts = group_starts(keys)
-        self._first = keys[0].as_py()
-        self._last = keys[count - 1].as_py()
-        self._keys = decode_keys(keys.take(number_column(firsts))) if len(firsts) < count else decode_keys(keys)
-        self._starts = [*firsts.tolist(), count]
-        values = batch.column("value")
-        self._values: list[Any] = decode_keys(values) if values.type == ENCODED else values.to_pylist()
-        self.load_value = pickle.loads if values.type == PICKLED else None
-        self._next = 0
-        return True
+def sorted_values(key: Any, values: list[Any], is_native: bool = False) -> list[Any]:
+    """Stably sort values in the order of keys. `is_native` asserts `has_native_order`. Raises BadValue naming `key`."""
+    if is_native or has_native_order(values):
+        try:
+            return sorted(values)
+        except TypeError:  # Values of different kinds, such as None and numbers.
+            pass
+    order = sort_order(encode_values(repeat(key), values, why="sort_values"))
+    return list(map(values.__getitem__, order.tolist()))
 
-    def _part(self, group: int) -> list[Any]:
-        return self._values[self._starts[group] : self._starts[group + 1]]
 
-    def advance(self) -> bool:
-        """Advance to the next group. Return False at the end of the stream."""
-        if self._current is not None:
-            self._current.end()
-            self._current = None
-            while (
-                self._next == len(self._keys) and self.more() is not None
-            ):  # Skip values that the function did not read.
-                pass
-        return self._next < len(self._keys) or self._load()
-
-    def group(self) -> tuple[Any, Values]:
-        """Return the current key and its values."""
-        number, self._next = self._next, self._next + 1
-        key = self._keys[number]
-        self._current = Values(key, self, self._part(number), last=self._next == len(self._keys))
-        return key, self._current
-
-    def more(self) -> list[Any] | None:
-        """Return the continuation of the last group in the next batch, or None."""
-        if self._next < len(self._keys):
-            return None
-        before = self._last
-        if not self._load() or self._first != before:
-            return None
-        self._next = 1
-        return self._part(0)
+def with_first_keys(batches: Iterable[Any]) -> Iterator[Any]:
+    """Give each row of a sorted stream the original key of its group's first row."""
+    last = None  # The last row of the previous batch.
+    for rows in batches:
+        parts = [keys_of(some) for some in (last, rows) if some is not None]
+        if any(part.originals is not None for part in parts):
+            keys = concat_keys(parts)
+            starts = group_starts(keys.encoded)
+            firsts = np.repeat(starts, np.diff(starts, append=len(keys)))[-len(rows) :]
+            rows = make_rows(rows.column(0), rows.column(1), keys.originals.take(number_column(firsts)))
+        last = rows.slice(len(rows) - 1)
+        yield rows

@@ -21,10 +21,10 @@ import pyarrow as pa
 
 from jobrunner.arrow import number_column, numbers_of
 from jobrunner.errors import TaskError
-from jobrunner.functions.keys import decode_key, decode_keys
+from jobrunner.functions.keys import normalize_key
 from jobrunner.functions.user_function import BadResult, ready_function, reducer_number
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
-from jobrunner.shuffle.kernels.columns import column_offsets, is_mean
+from jobrunner.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
 
 HASH_VERSION = 1
 
@@ -102,14 +102,21 @@ class PartitionFunction:
         self._reducers = reducers
         self._take_nothing("setup()", self._function.opening())
 
-    def numbers(self, keys: Any) -> "np.ndarray[Any, np.dtype[np.uint32]]":
-        """Return the reducer of each key of an encoded column. Raises BadResult."""
-        call, reducers = self._function.call, self._reducers
-        numbers = []
-        for key in decode_keys(keys):
+    def numbers(self, keys: KeyColumns) -> "np.ndarray[Any, np.dtype[np.uint32]]":
+        """Return the reducer of each key. Raises BadResult."""
+        call = self._function.call if keys.originals is None else self._call_normalized
+        numbers, reducers = [], self._reducers
+        for key in keys.to_list():
             number = call(key, reducers)
             numbers.append(number if type(number) is int and 0 <= number < reducers else self._number(number, key))
         return np.array(numbers, np.uint32)
+
+    def _call_normalized(self, key: Any, reducers: int) -> Any:
+        """Call the function so that equal keys, such as 1 and 1.0, get one reducer even if it uses `str(key)`."""
+        try:
+            return self._function.call(normalize_key(key), reducers)
+        except (AttributeError, TypeError):  # The function needs the key's own type, such as a named tuple's fields.
+            return self._function.call(key, reducers)
 
     def close(self) -> None:
         """Call close() on the user's function. Call this once, after the last key."""
@@ -213,12 +220,12 @@ class HeavyHitters:
     def __init__(self) -> None:
         self._rows = 0
         self._sampled = 0
-        self._keys: list[Any] = []  # Encoded keys: the most frequent so far, followed by pending samples.
+        self._keys: list[KeyColumns] = []  # The most frequent so far, followed by pending samples.
         self._weights: list[Any] = []  # The number of rows that each key represents.
         self._held_rows = self._held_bytes = 0
 
-    def add(self, keys: Any, encode: Callable[[Any], Any] = lambda column: column) -> None:
-        """Sample a column of keys. `encode` encodes the sample."""
+    def add(self, keys: Any, encode: Callable[[Any], KeyColumns] = lambda keys: keys) -> None:
+        """Sample KeyColumns, or a table's column of keys if `encode` converts that to KeyColumns."""
         rows = len(keys)
         if not rows:
             return
@@ -235,24 +242,29 @@ class HeavyHitters:
         """Return up to KEYS_MAX keys, most frequent first, omitting those too rare to estimate."""
         self._count()
         least = 0 if self._sampled == self._rows else self._rows / _SHARE_MIN
-        kept = zip(self._keys[0].to_pylist(), self._weights[0].tolist(), strict=True) if self._keys else ()
-        heaviest = nsmallest(KEYS_MAX, ((-rows, key) for key, rows in kept if rows > least))
-        return tuple(KeyWeight(_shown(decode_key(key)), round(-rows)) for rows, key in heaviest)
+        if not self._keys:
+            return ()
+        kept = enumerate(zip(self._keys[0].encoded.to_pylist(), self._weights[0].tolist(), strict=True))
+        heaviest = nsmallest(KEYS_MAX, ((-rows, key, index) for index, (key, rows) in kept if rows > least))
+        keys = self._keys[0].take(number_column(np.array([index for *_, index in heaviest], np.int64))).to_list()
+        return tuple(KeyWeight(_shown(key), round(-rows)) for key, (rows, *_) in zip(keys, heaviest, strict=True))
 
-    def _hold(self, keys: Any, weights: Any) -> None:
+    def _hold(self, keys: KeyColumns, weights: Any) -> None:
         self._keys.append(keys)
         self._weights.append(weights)
         self._held_rows += len(keys)
-        self._held_bytes += keys.nbytes
+        self._held_bytes += keys.bytes
 
     def _count(self) -> None:
         """Aggregate equal keys and keep only the most frequent."""
         if not self._keys:
             return
-        held = pa.concat_arrays(self._keys).dictionary_encode()
-        weights = np.bincount(numbers_of(held.indices), np.concatenate(self._weights))
+        held = concat_keys(self._keys)
+        groups = numbers_of(held.encoded.dictionary_encode().indices)
+        weights = np.bincount(groups, np.concatenate(self._weights))
         heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
-        keys = held.dictionary.take(number_column(heaviest))
+        firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
+        keys = held.take(number_column(firsts[heaviest]))
         self._keys, self._weights, self._held_rows, self._held_bytes = [], [], 0, 0
         self._hold(keys, weights[heaviest])
         self._held_rows = self._held_bytes = 0  # These are already counted.

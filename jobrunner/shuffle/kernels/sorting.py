@@ -23,7 +23,7 @@ _ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equ
 _FEW_ROWS = 2_000  # Up to this size, Arrow sorts whole keys faster than a single round of words.
 _MANY_ROWS = 1 << 12  # Minimum size at which to check for repeated keys.
 _FEW = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
-_SAMPLE_ROWS = 256  # Sample size for detecting repeated keys.
+_SAMPLE_ROWS_MIN, _SAMPLE_ROWS_MAX = 256, 2_048  # Sample size for detecting repeated keys.
 _HEAD_ROWS = 8  # Sample size for the initial estimate of the common prefix.
 _GATHER_ROWS, _GATHER_BYTES = 16_384, 1 << 20  # Rows are copied in chunks that fit in the CPU cache.
 
@@ -52,7 +52,7 @@ def sort_order(column: Any) -> Indices:
         return np.arange(len(column))
     if len(column) <= _FEW_ROWS:
         return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
-    if len(column) >= _MANY_ROWS and _has_repeated_keys(column):
+    if len(column) >= _MANY_ROWS and has_repeated_keys(column):
         return _sort_distinct_keys(column)
     keys = _key_words(column)
     offset = keys.common_prefix_bytes()
@@ -163,10 +163,11 @@ def _find_ties(differs: Any) -> _Ties:
     return _Ties(positions, groups)
 
 
-def _has_repeated_keys(column: Any) -> bool:
+def has_repeated_keys(column: Any) -> bool:
     """Estimate from a sample whether more than a quarter of the keys are duplicates."""
-    sample = column.take(number_column(np.arange(0, len(column), -(-len(column) // _SAMPLE_ROWS))))
-    return len(set(sample.to_pylist())) * 4 < len(sample) * 3
+    size = min(max(len(column) // 64, _SAMPLE_ROWS_MIN), _SAMPLE_ROWS_MAX)
+    sample = column.take(number_column(np.arange(0, len(column), -(-len(column) // size))))
+    return len(sample.unique()) * 4 < len(sample) * 3
 
 
 def _sort_distinct_keys(column: Any) -> Indices:
@@ -185,11 +186,11 @@ def sorted_chunks(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) 
     """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order."""
     if not len(order):
         return
-    keys, values = (_taker(rows.column(i)) for i in range(2))
+    takers = list(map(_taker, rows.columns))
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
         some = order[start : start + count]
-        yield make_rows(keys(some), values(some))
+        yield make_rows(*(take(some) for take in takers))
 
 
 def _taker(column: Any) -> Callable[[Indices], Any]:
@@ -205,7 +206,7 @@ def sort_rows(rows: Any) -> Any:
     if len(rows) < 2:
         return rows
     order = sort_order(rows.column("key"))
-    return make_rows(*(_taker(rows.column(i))(order) for i in range(2)))
+    return make_rows(*(_taker(column)(order) for column in rows.columns))
 
 
 def first_words(column: Any) -> Words:

@@ -12,14 +12,14 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import NoPythonValue, cast_bytes, number_column, numbers_of, python_values
-from jobrunner.functions.keys import encode_ints, encode_keys, fixed_width
+from jobrunner.arrow import NoPythonValue, cast_bytes, numbers_of, python_values
+from jobrunner.functions.keys import encode_ints, fixed_width
 from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum, TopK
 from jobrunner.functions.user_function import BadPair
-from jobrunner.shuffle.kernels.columns import cells_of, compose, concat_rows, encode_values, make_rows, mean_column
-from jobrunner.shuffle.kernels.fold import fold_rows, gather_rows, vectorises
+from jobrunner.shuffle.kernels.columns import KeyColumns, cells_of, concat_rows, encode_values, key_columns, make_rows
+from jobrunner.shuffle.kernels.fold import fold_rows, gather_rows, vectorises, with_first_originals
 from jobrunner.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
-from jobrunner.shuffle.map_side.buffer import ValueBuffer
+from jobrunner.shuffle.map_side.buffer import partial_column, partial_numbers
 
 _STR, _BYTES = b"\x06", b"\x07"
 
@@ -90,25 +90,18 @@ def table_pairs(table: Any) -> Iterator[tuple[Any, Any]]:
         yield from zip(_values(keys), _values(values), strict=True)
 
 
-def rows_of(keys: Any, values: Any, reducer: BuiltinReducer | None, *, composite: str = "") -> Any:
-    """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue.
-
-    `composite` is the option that needs composite keys, or "".
-    """
-    if composite:
-        zeros = number_column(np.zeros(len(keys), np.int64))
-        rows = make_rows(compose(encode_column(keys), _encode_values(keys, values, composite)), zeros)
-        return rows if reducer is None else fold_rows(rows, reducer)
+def rows_of(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
+    """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue."""
     column = _mapped(keys, values, reducer)
     if reducer is None:
-        return make_rows(encode_column(keys), column)
+        return column_keys(keys).with_values(column)
     if isinstance(reducer, TopK):
-        return gather_rows(make_rows(encode_column(keys), column), reducer)
+        return gather_rows(column_keys(keys).with_values(column), reducer)
     tag, raw = _raw_text(keys)
     if tag and vectorises(column, reducer):
         rows = fold_rows(make_rows(raw, column), reducer)
         return make_rows(_with_tag(rows.column("key"), tag), rows.column("value"))
-    return fold_rows(make_rows(encode_column(keys), column), reducer)
+    return fold_rows(column_keys(keys).with_values(column), reducer)
 
 
 class CountedKeys:
@@ -126,7 +119,8 @@ class CountedKeys:
             self._counter.add(raw)
             yield from self._take_some()
         else:
-            yield count_rows(encode_column(keys))
+            encoded = column_keys(keys)
+            yield with_first_originals(count_rows(encoded.encoded), encoded)
 
     def add_encoded(self, keys: Any) -> Iterator[Any]:
         """Count a non-empty encoded column. Yields rows when the counter is full."""
@@ -155,16 +149,27 @@ class CountedKeys:
             self._tag = b""
 
 
-def encode_column(keys: Any) -> Any:
-    """Encode a column of any Arrow type as keys (pa.BinaryArray). Raises UnsupportedKey."""
-    tag, raw = _raw_text(keys)
+def column_keys(keys: Any) -> KeyColumns:
+    """Encode a table's column of keys, of any Arrow type. Raises UnsupportedKey."""
+    if (encoded := _encode_natively(keys)) is not None:
+        return KeyColumns(encoded)
+    try:
+        distinct = keys.dictionary_encode("encode")
+    except pa.ArrowNotImplementedError:
+        return key_columns(_values(keys))
+    return key_columns(_values(distinct.dictionary)).take(distinct.indices)
+
+
+def _encode_natively(column: Any) -> Any:
+    """Encode a column of strings, bytes, ints or nulls like keys. Return None for any other column."""
+    tag, raw = _raw_text(column)
     if tag:
         return _with_tag(raw, tag)
-    if pa.types.is_null(keys.type):
-        return fixed_width(np.full((len(keys), 1), 1, np.uint8))
-    if keys.null_count == 0 and pa.types.is_integer(keys.type) and keys.type != pa.uint64():
-        return encode_ints(numbers_of(keys.cast(pa.int64())))
-    return encode_keys(_values(keys))
+    if pa.types.is_null(column.type):
+        return fixed_width(np.full((len(column), 1), 1, np.uint8))
+    if column.null_count == 0 and pa.types.is_integer(column.type) and column.type != pa.uint64():
+        return encode_ints(numbers_of(column.cast(pa.int64())))
+    return None
 
 
 def _plain(column: Any) -> Any:
@@ -206,35 +211,22 @@ def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
 
 
 def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
-    """Return the column that ValueBuffer would build from these values. Raises BadValue."""
-    kind = values.type
-    numbers = None
+    """Return the column that `partial_column` would build from these values. Raises BadValue."""
+    kind, adds = values.type, isinstance(reducer, Sum | Mean)
     if values.null_count == 0:
-        small = pa.types.is_integer(kind) and kind != pa.uint64()
-        if small or (pa.types.is_boolean(kind) and isinstance(reducer, Sum | Mean)):
-            numbers = values.cast(pa.int64())
-        elif pa.types.is_float64(kind):
-            numbers = values
-    if numbers is not None:  # Copy, since user code may own this memory and reuse it.
-        copied = np.array(numbers)
-        if isinstance(reducer, Sum | Mean):
-            copied += 0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
-        numbers = number_column(copied)
-    if reducer is None and _raw_text(values)[0]:
-        return encode_column(values)
-    if reducer is None and pa.types.is_null(kind):
-        return encode_column(values)
-    if numbers is not None:
-        return mean_column(numbers) if isinstance(reducer, Mean) else numbers
-    buffer = ValueBuffer(None if isinstance(reducer, TopK) else reducer)
-    buffer.add(_values(values), _values(keys))
-    return buffer.take()
+        is_small = (pa.types.is_integer(kind) and kind != pa.uint64()) or (pa.types.is_boolean(kind) and adds)
+        if is_small or pa.types.is_float64(kind):
+            numbers = numbers_of(values.cast(pa.int64()) if is_small else values)
+            return partial_numbers(numbers.copy(), reducer)  # User code may own this memory and reuse it.
+    if not adds and (encoded := _encode_natively(values)) is not None:
+        return encoded
+    return partial_column(_values(keys), _values(values), reducer)
 
 
-def _encode_values(keys: Any, values: Any, why: str) -> Any:
-    if _raw_text(values)[0]:
-        return encode_column(values)
-    return encode_values(_values(keys), _values(values), why=why)
+def distinct_values(keys: Any, values: Any) -> Any:
+    """Encode a table's values like keys, for Distinct(). Raises BadValue."""
+    encoded = _encode_natively(values)
+    return encode_values(_values(keys), _values(values), why="Distinct()") if encoded is None else encoded
 
 
 def _values(column: Any) -> list[Any]:

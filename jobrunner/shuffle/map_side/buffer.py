@@ -1,16 +1,18 @@
-"""Buffers that convert pairs from user code to columns, one chunk at a time.
+"""Buffers that convert pairs from user code to rows, one chunk at a time.
 
-    pairs ─► chunks of up to CHUNK ─► KeyBuffer, ValueBuffer ─► columns, once the buffer is full
+    pairs ─► chunk of up to CHUNK ─► key columns, value column ─► rows, once the buffer is full
 
-This is the per-pair hot path, so most of the work is delegated to built-ins implemented in C. String keys are joined
-into one byte string, and ints and floats are stored in arrays. Other keys and values are encoded individually.
+This is the per-pair hot path. A chunk is encoded while its objects are still in the CPU cache, mostly by built-ins that
+are implemented in C, and is then freed. The buffer holds only bytes, so its size is known exactly.
 """
 
 from array import array
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from contextlib import suppress
+from itertools import chain, count, islice
 from numbers import Integral
-from operator import itemgetter
+from operator import countOf, itemgetter
 from typing import Any
 
 import numpy as np
@@ -18,30 +20,32 @@ import pyarrow as pa
 
 from jobrunner.arrow import number_column
 from jobrunner.formats.values.object_reuse import (
+    IMMUTABLE,
     SIZE_CHECK_PAIRS,
     check_lists,
     describe_non_pair,
     is_immutable,
     is_large,
-    take_until_mutable,
 )
-from jobrunner.functions.keys import encode_joined, encode_keys, joined_keys
-from jobrunner.functions.reducers import BuiltinReducer, First, Max, Mean, Min, Sum, TopK
+from jobrunner.functions.keys import DECODABLE, encode_joined, joined_keys
+from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum
 from jobrunner.functions.user_function import BadPair
 from jobrunner.shuffle.kernels.columns import (
-    compose,
+    CapturedValues,
+    KeyColumns,
+    column_bytes,
+    concat_keys,
+    concat_values,
     encode_values,
+    key_columns,
     mean_column,
-    pickle_all,
-    pickle_one,
-    pickled_column,
-    pickled_values,
-    split_composite,
+    value_column,
 )
 
 CHUNK = 2_000  # Pairs per chunk, sized to fit in the CPU cache.
 ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
 _INT64_END = 1 << 63
+_CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
 
 _PAIR_TYPES = {tuple, list}
 
@@ -64,30 +68,19 @@ def take_some(source: Iterator[Any], count: int) -> list[Any]:
     return some
 
 
-def unzip_same(pairs: list[Any]) -> tuple[list[Any], int] | None:
-    """Return (keys, value) if all pairs are tuples with the same 64-bit int value; otherwise None."""
-    first, last = pairs[0], pairs[-1]
-    if not (type(first) is type(last) is tuple and len(first) == len(last) == 2 and first[1] is last[1]):
-        return None
-    same = first[1]
-    if type(same) is not int or not -_INT64_END <= same < _INT64_END:
-        return None
-    if list(map(type, pairs)).count(tuple) != len(pairs):
-        return None
-    try:
-        keys = [key for key, value in pairs if value is same]
-    except ValueError:
-        return None
-    return (keys, same) if len(keys) == len(pairs) else None
-
-
 def counted_keys(items: list[Any]) -> list[Any]:
     """Return the keys for Count(): the key of a (key, 1) pair, or any other item itself.
 
     Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair.
     """
-    same = unzip_same(items) if items else None
-    return same[0] if same is not None and same[1] == 1 else list(map(_counted_key, items))
+    kinds, one = set(map(type, items)), 1
+    if not any(issubclass(kind, tuple | list) for kind in kinds):
+        return items
+    if kinds == {tuple}:
+        with suppress(ValueError):
+            if len(keys := [key for key, value in items if value is one]) == len(items):
+                return keys
+    return list(map(_counted_key, items))
 
 
 def _counted_key(item: Any) -> Any:
@@ -110,36 +103,156 @@ def unzip(pairs: list[Any]) -> tuple[list[Any], list[Any]]:
             return [key for key, _ in pairs], list(map(itemgetter(1), pairs))  # Unpacking checks the length.
         except ValueError:
             pass
-    for pair in pairs:
-        if not isinstance(pair, tuple | list) or len(pair) != 2:
-            raise BadPair(describe_non_pair(pair))
-    return [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+    return [key for key, _ in map(_checked_pair, pairs)], [pair[1] for pair in pairs]
+
+
+def _checked_pair(pair: Any) -> Any:
+    if not isinstance(pair, tuple | list) or len(pair) != 2:
+        raise BadPair(describe_non_pair(pair))
+    return pair
+
+
+def partial_column(keys: list[Any], values: list[Any], reducer: BuiltinReducer | None, kind: type | None = None) -> Any:
+    """Return map values as a column. For Sum() and Mean(), it holds their partial results. Raises BadValue.
+
+    `keys` is used in error messages. `kind` is the type of all values, if it is known.
+    """
+    if not isinstance(reducer, Sum | Mean):
+        return value_column(values, kind)
+    try:
+        numbers = np.array(array("q", values))  # Treats bools as ints, as sum() does.
+    except (TypeError, OverflowError):
+        if countOf(map(type, values), float) < len(values):
+            return value_column(list(map(reducer.start, keys, values)))
+        numbers = np.array(values, np.float64)
+    return partial_numbers(numbers, reducer)
+
+
+def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
+    """Return `partial_column` for an int64 or float64 array, which it may modify."""
+    if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
+        numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
+    return mean_column(number_column(numbers)) if isinstance(reducer, Mean) else number_column(numbers)
+
+
+class _Chunk:
+    """Consecutive pairs, read by the fastest of three loops that suits all of them so far.
+
+        counts    str keys that all have the same int value, as in a word count
+        scalars   immutable values of one type
+        objects   any values
+
+    Each loop returns the pairs that it has left for the next one, or None. User code may modify a value after yielding
+    it, so the last loop pickles a mutable value before it advances the iterator.
+    """
+
+    def __init__(self, first: Any, reducer: BuiltinReducer | None, bytes_max: int) -> None:
+        key, value = _checked_pair(first)
+        self.keys: list[Any] = []
+        self.are_counts = type(key) is str and type(value) is int and -_INT64_END <= value < _INT64_END
+        self._first = value
+        self._scalars: list[Any] = []
+        self._captured = None if type(value) is not tuple and is_immutable(value) else CapturedValues()
+        self._reducer, self._bytes_max = reducer, bytes_max
+
+    def read(self, pairs: Iterator[Any]) -> None:
+        """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
+        rest = self._read_counts(pairs) if self.are_counts else pairs
+        if rest is not None and self._captured is None:
+            rest = self._read_scalars(rest)
+        if rest is not None:
+            self._read_objects(rest)
+
+    def _read_counts(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
+        keys, same = self.keys, self._first
+        for pair in pairs:
+            if type(pair) is not tuple:
+                break
+            try:
+                key, value = pair
+            except ValueError:
+                break
+            if value is not same or type(key) is not str:
+                break
+            keys.append(key)
+        else:
+            return None
+        self.are_counts, self._scalars = False, [same] * len(keys)
+        return chain((pair,), pairs)
+
+    def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
+        keys, values, kind = self.keys, self._scalars, type(self._first)
+        for pair in pairs:
+            try:
+                key, value = pair if type(pair) is tuple else _checked_pair(pair)
+            except ValueError:
+                break
+            if type(value) is not kind:
+                break
+            keys.append(key)
+            values.append(value)
+        else:
+            return None
+        self._captured = CapturedValues()
+        if isinstance(self._reducer, Sum | Mean):
+            values = list(map(self._reducer.start, keys, values))
+        for value in values:
+            self._captured.add(value)
+        return chain((pair,), pairs)
+
+    def _read_objects(self, pairs: Iterator[Any]) -> None:
+        keys, captured = self.keys, self._captured
+        assert captured is not None
+        values = captured.values
+        start = self._reducer.start if isinstance(self._reducer, Sum | Mean) else None
+        for pair in pairs:
+            key, value = pair if type(pair) is tuple and len(pair) == 2 else _checked_pair(pair)
+            keys.append(key)
+            if start is not None:
+                value = start(key, value)
+            for item in value if type(value) is tuple else (value,):  # Inlined `captured.add`, to save two calls.
+                if type(item) not in IMMUTABLE:
+                    captured.add_mutable(value)
+                    if captured.bytes > self._bytes_max:
+                        return
+                    break
+            else:
+                values.append(value)
+
+    @property
+    def is_large(self) -> bool:
+        """True if the pickles have reached their limit, or if the last pair suggests that more would be too large."""
+        if self._captured is not None:
+            return self._captured.bytes > self._bytes_max or is_large((self.keys[-1], self._captured.values[-1]))
+        return is_large(self.keys[-1] if self.are_counts else (self.keys[-1], self._scalars[-1]))
+
+    def values(self) -> Any:
+        """Return the value column. Raises BadValue."""
+        if self.are_counts:
+            return partial_numbers(np.full(len(self.keys), self._first, np.int64), self._reducer)
+        if self._captured is not None:
+            return self._captured.column()
+        return partial_column(self.keys, self._scalars, self._reducer, type(self._first))
 
 
 class PairBuffer:
-    """A buffer of pairs, stored as a column of encoded keys and a column of values.
+    """A buffer of pairs, stored as columns."""
 
-    User code may modify a value after yielding it, so mutable values must be encoded before the iterator advances. A
-    chunk therefore ends at the first mutable value, and from then on pairs are consumed one at a time.
-    """
+    def __init__(self, bytes_max: int, reducer: BuiltinReducer | None = None, *, merges_keys: bool = True) -> None:
+        """`reducer` is the built-in reducer that will fold the values, if any.
 
-    has_values = True
-    is_composite = False
-
-    def __init__(self, bytes_max: int, reducer: BuiltinReducer | None = None) -> None:
-        """If `reducer` is given, values are encoded as its partial results."""
+        With `merges_keys`, a key may be replaced by an earlier key that is equal to it.
+        """
         self.rows = 0
-        self._bytes_max = bytes_max
-        self._keys = KeyBuffer()
-        self._values = ValueBuffer(None if isinstance(reducer, TopK) else reducer)
-        keeps_values = reducer is None or isinstance(reducer, Min | Max | First | TopK)
-        self._take_chunk = take_until_mutable if keeps_values else take_some
+        self._bytes_max, self._reducer = bytes_max, reducer
+        self._keys = KeyBuffer(bytes_max if merges_keys else 0)
+        self._values: list[Any] = []
+        self._value_bytes = 0
         self._chunk_rows = 1
-        self._takes_single_pairs = False
 
     @property
     def bytes(self) -> int:
-        return self._keys.bytes + self._values.bytes
+        return self._keys.bytes + self._value_bytes
 
     @property
     def is_full(self) -> bool:
@@ -150,228 +263,157 @@ class PairBuffer:
 
         Raises UnsupportedKey, BadPair and BadValue.
         """
-        if self._takes_single_pairs:
-            return self._fill_with_single_pairs(source)
-        chunk = self._take_chunk(source, self._chunk_rows)
-        if not chunk:
-            return 0
         bytes_before = self.bytes
-        self._add(chunk)
-        self.rows += len(chunk)
-        if is_large(chunk[-1]):
-            self._chunk_rows = 1
-        elif self._chunk_rows < CHUNK or len(chunk) == CHUNK:
-            self._size_next_chunk(len(chunk), self.bytes - bytes_before)
-        return len(chunk)
+        rows, is_cut_short = self._read_chunk(source)
+        self.rows += rows
+        # A chunk is limited to a quarter of the buffer. The first one is a single pair, to estimate the size.
+        fitting = self._bytes_max // 4 * rows // (self.bytes - bytes_before + 1)
+        self._chunk_rows = 1 if is_cut_short else max(1, min(CHUNK, fitting, self._chunk_rows * 8))
+        return rows
 
-    def _size_next_chunk(self, rows: int, size: int) -> None:
-        """Limit the next chunk to a quarter of the buffer. The first chunk is one pair, to estimate the size."""
-        fitting = self._bytes_max // 4 * rows // (size + 1)
-        self._chunk_rows = max(1, min(CHUNK, fitting, self._chunk_rows * 8))
+    def _read_chunk(self, source: Iterator[Any]) -> tuple[int, bool]:
+        """Add a chunk. Return the number of pairs, and whether it ended with a large one."""
+        first = list(islice(source, 1))
+        if not first:
+            return 0, False
+        chunk = _Chunk(first[0], self._reducer, self._bytes_max // 4)
+        chunk.read(iter(first))
+        wanted = 1
+        while len(chunk.keys) == wanted < self._chunk_rows and not chunk.is_large:
+            wanted = min(wanted + SIZE_CHECK_PAIRS, self._chunk_rows)
+            chunk.read(islice(source, wanted - len(chunk.keys)))
+        self._keys.add(chunk.keys, are_strings=chunk.are_counts)
+        self._add_values(chunk.values())
+        return len(chunk.keys), chunk.is_large
 
-    def _fill_with_single_pairs(self, source: Iterator[Any]) -> int:
-        keys, pickles, size = [], [], 0
-        for pair in islice(source, CHUNK):
-            (key,), (value,) = unzip([pair])
-            keys.append(key)
-            pickles.append(self._values.pickle_value(key, value))
-            size += len(pickles[-1])
-            if size >= self._bytes_max // 4:
-                break
-        if keys:
-            self._keys.add(keys)
-            self._values.add_pickles(pickles)
-            self.rows += len(keys)
-        return len(keys)
+    def _add_values(self, column: Any) -> None:
+        self._values.append(column)
+        self._value_bytes += column_bytes(column)
 
-    def _add(self, pairs: list[Any]) -> None:
-        same = unzip_same(pairs)
-        if same is not None:
-            self._keys.add(same[0])
-            self._values.add_same(same[1], len(pairs))
-            return
-        keys, values = unzip(pairs)
-        self._keys.add(keys)
-        self._values.add(values, keys)
-        self._takes_single_pairs = not is_immutable(values[-1])
-
-    def take(self) -> tuple[Any, Any]:
-        """Return the key and value columns, and clear the buffer."""
-        self.rows = 0
-        return self._keys.take(), self._values.take()
-
-    def plain_keys(self, column: Any) -> Any:
-        """Return the encoded user keys for a key column of this buffer."""
-        return column
+    def take(self) -> tuple[KeyColumns, Any]:
+        """Return the keys and the value column, and clear the buffer."""
+        values, self._values, self._value_bytes, self.rows = self._values, [], 0, 0
+        return self._keys.take(), concat_values(values) if values else None
 
 
 class KeyOnlyBuffer(PairBuffer):
     """A buffer for Count(), which stores no values. `take` returns None in their place."""
 
-    has_values = False
-
-    def _add(self, pairs: list[Any]) -> None:
-        same = unzip_same(pairs)
-        self._keys.add(same[0] if same is not None else unzip(pairs)[0])
+    def _add_values(self, column: Any) -> None:
+        pass
 
     def add_counted(self, items: list[Any]) -> None:
         """Add bare keys and (key, 1) pairs. Raises BadPair, UnsupportedKey."""
-        if not self._keys.add_strings(items):
-            self._keys.add(counted_keys(items))
+        are_strings = countOf(map(type, items), str) == len(items)
+        self._keys.add(items if are_strings else counted_keys(items), are_strings=are_strings)
         self.rows += len(items)
 
-    def take(self) -> tuple[Any, Any]:
-        self.rows = 0
-        return self._keys.take(), None
 
+class DistinctBuffer(PairBuffer):
+    """A buffer for Distinct(), which encodes values like keys. Such values are immutable."""
 
-class CompositeBuffer(PairBuffer):
-    """A buffer with composite keys, so that sorting the keys also sorts the values. The value column is all zeros."""
-
-    is_composite = True
-
-    def __init__(self, bytes_max: int, reason: str) -> None:
-        """`reason` is the option that needs composite keys, for error messages."""
-        super().__init__(bytes_max)
-        self._reason = reason
-        self._take_chunk = take_some  # Values that can be part of a key are immutable.
-
-    def _add(self, pairs: list[Any]) -> None:
+    def _read_chunk(self, source: Iterator[Any]) -> tuple[int, bool]:
+        pairs = take_some(source, self._chunk_rows)
+        if not pairs:
+            return 0, False
         keys, values = unzip(pairs)
-        self._keys.add_column(compose(encode_keys(keys), encode_values(keys, values, why=self._reason)))
-
-    def take(self) -> tuple[Any, Any]:
-        rows, self.rows = self.rows, 0
-        return self._keys.take(), number_column(np.zeros(rows, np.int64))
-
-    def plain_keys(self, column: Any) -> Any:
-        return split_composite(column)[0]
+        self._keys.add(keys)
+        self._add_values(encode_values(keys, values, why="Distinct()"))
+        return len(pairs), is_large(pairs[-1])
 
 
 class KeyBuffer:
-    """Encoded keys in insertion order. Consecutive string keys are kept joined in one byte string."""
+    """Encoded keys in insertion order.
 
-    def __init__(self) -> None:
-        self.bytes = 0  # Size of the encoded keys.
+    Consecutive strings are kept joined in one byte string. Keys that are slow to encode are looked up in a cache.
+    """
+
+    def __init__(self, cache_bytes: int) -> None:
+        """`cache_bytes` limits the memory of the cache; 0 disables it."""
+        self.bytes = 0  # Size of the encoded keys and their originals.
         self._joined: list[bytes] = []
         self._joined_keys = 0
-        self._columns: list[Any] = []
+        self._parts: list[Any] = []  # KeyColumns, or arrays of indices into the cache.
+        self._cache_bytes = cache_bytes
+        self._cache = _KeyCache()
 
-    def add(self, keys: list[Any]) -> None:
-        """Encode and add keys. Raises UnsupportedKey."""
-        if not self.add_strings(keys):
-            self.add_column(encode_keys(keys))
+    def add(self, keys: list[Any], *, are_strings: bool = False) -> None:
+        """Encode and add keys. Pass `are_strings` if all are known to have the type str. Raises UnsupportedKey."""
+        kinds = {str} if are_strings else set(map(type, keys))
+        if kinds == {str} and (joined := encode_joined(keys)) is not None:
+            self._joined.append(joined)
+            self._joined_keys += len(keys)
+            self.bytes += len(joined)
+            return
+        self._close_strings()
+        if kinds <= DECODABLE or not self._cache_bytes or not self._add_cached(keys):
+            self._parts.append(key_columns(keys))
+            self.bytes += self._parts[-1].bytes
 
-    def add_strings(self, keys: list[Any]) -> bool:
-        """Add the keys if all are strings that can be joined. Otherwise, add nothing and return False."""
-        joined = encode_joined(keys)
-        if joined is None:
+    def _add_cached(self, keys: list[Any]) -> bool:
+        cache = self._cache
+        try:
+            indices = cache.look_up(keys)
+        except TypeError:  # An unhashable key. `key_columns` either converts it or names it in an error.
+            self._drop_cache(is_useful=False)
             return False
-        self._joined.append(joined)
-        self._joined_keys += len(keys)
-        self.bytes += len(joined)
+        self._parts.append(indices)
+        self.bytes += cache.bytes_of(indices)
+        if cache.bytes > self._cache_bytes:
+            self._drop_cache(is_useful=cache.is_useful)
         return True
 
-    def add_column(self, column: Any) -> None:
-        """Add a column of encoded keys."""
-        self._close_strings()
-        self._columns.append(column)
-        self.bytes += column.nbytes
+    def _drop_cache(self, *, is_useful: bool) -> None:
+        self._parts, self._cache = self._resolved_parts(), _KeyCache()
+        if not is_useful:
+            self._cache_bytes = 0
+
+    def _resolved_parts(self) -> list[KeyColumns]:
+        return [part if isinstance(part, KeyColumns) else self._cache.take(part) for part in self._parts]
 
     def _close_strings(self) -> None:
         if self._joined:
-            self._columns.append(joined_keys(b"".join(self._joined), self._joined_keys))
+            self._parts.append(KeyColumns(joined_keys(b"".join(self._joined), self._joined_keys)))
             self._joined, self._joined_keys = [], 0
 
-    def take(self) -> Any:
-        """Return all keys as one encoded column, and clear the buffer."""
+    def take(self) -> KeyColumns:
+        """Return all keys, and clear the buffer."""
         self._close_strings()
-        columns, self._columns, self.bytes = self._columns, [], 0
-        if not columns:
-            return pa.nulls(0, pa.binary())
-        return columns[0] if len(columns) == 1 else pa.concat_arrays(columns)
+        parts, self._parts, self.bytes = self._resolved_parts(), [], 0
+        return concat_keys(parts) if parts else KeyColumns(pa.nulls(0, pa.binary()))
 
 
-class ValueBuffer:
-    """Values in insertion order: in arrays while all are 64-bit ints or all are floats, otherwise pickled.
+class _KeyCache:
+    """The distinct keys seen so far, encoded. A dict is safe to use because equal keys have the same encoding."""
 
-    With a reducer, values are stored as its partial results.
-    """
+    def __init__(self) -> None:
+        self.bytes = 0  # An estimate that depends only on the keys.
+        self._indices: dict[Any, int] = defaultdict(count().__next__)
+        self._columns: list[KeyColumns] = []
+        self._sizes = array("q")
+        self._lookups = 0
 
-    def __init__(self, reducer: BuiltinReducer | None) -> None:
-        self.bytes = 0
-        self._reducer = reducer
-        self._parts: list[array[int] | array[float] | list[bytes]] = []
+    @property
+    def is_useful(self) -> bool:
+        """True if at least half of the lookups were hits. A miss costs more than encoding a key without the cache."""
+        return 2 * len(self._sizes) <= self._lookups
 
-    def add(self, values: list[Any], keys: list[Any]) -> None:
-        """Add map values. `keys` is used in error messages. Raises BadValue."""
-        if isinstance(self._reducer, Sum | Mean):
-            try:
-                self._add_ints(values)  # Treats bools as ints, as sum() does.
-                return
-            except (TypeError, OverflowError):
-                pass
-        kinds = set(map(type, values))
-        if kinds == {float}:
-            self._extend("d", array("d", values))
-            return
-        if kinds == {int}:
-            try:
-                self._add_ints(values)
-                return
-            except OverflowError:
-                pass
-        if self._reducer is not None:
-            start = self._reducer.start
-            values = [start(key, value) for key, value in zip(keys, values, strict=True)]
-        self.add_pickles(pickle_all(values))
+    def look_up(self, keys: list[Any]) -> Any:
+        """Return the index of each key, adding new ones. Raises TypeError for an unhashable key, or UnsupportedKey."""
+        indices = np.fromiter(map(self._indices.__getitem__, keys), np.int32, len(keys))
+        self._lookups += len(keys)
+        if new := list(islice(reversed(self._indices), len(self._indices) - len(self._sizes))):
+            columns = key_columns(new[::-1])
+            self._columns.append(columns)
+            self._sizes.frombytes(columns.sizes().tobytes())
+            self.bytes += 2 * columns.bytes + _CACHE_ENTRY_BYTES * len(new)
+        return indices
 
-    def add_same(self, value: int, count: int) -> None:
-        """Add the same 64-bit int `count` times."""
-        code = "B" if 0 <= value < 256 else "q"
-        self._extend(code, array(code, (value,)) * count)
+    def bytes_of(self, indices: Any) -> int:
+        """Return the size of `take(indices)`."""
+        return int(np.frombuffer(self._sizes, np.int64)[indices].sum())
 
-    def _add_ints(self, values: list[Any]) -> None:
-        """Add ints. Raises OverflowError if one exceeds 64 bits, or TypeError for other values."""
-        try:
-            self._extend("B", array("B", bytes(values)))  # Fast path for small ints, such as most counts.
-        except ValueError:
-            self._extend("q", array("q", values))
-
-    def _extend(self, code: str, more: "array[Any]") -> None:
-        last = self._parts[-1] if self._parts else None
-        if isinstance(last, array) and last.typecode == code:
-            last.extend(more)
-        else:
-            self._parts.append(more)
-        self.bytes += 8 * len(more)
-
-    def pickle_value(self, key: Any, value: Any) -> bytes:
-        """Pickle one map value for `add_pickles`. `key` is used in error messages. Raises BadValue."""
-        return pickle_one(value if self._reducer is None else self._reducer.start(key, value))
-
-    def add_pickles(self, pickles: list[bytes]) -> None:
-        if self._parts and isinstance(self._parts[-1], list):
-            self._parts[-1].extend(pickles)
-        else:
-            self._parts.append(pickles)
-        self.bytes += sum(map(len, pickles)) + 8 * len(pickles)
-
-    def take(self) -> Any:
-        """Return all values as one column, and clear the buffer."""
-        parts, self._parts, self.bytes = self._parts, [], 0
-        if not parts:
-            return pa.nulls(0, pa.int64())
-        columns = [self._column(part) for part in parts]
-        if len({column.type for column in columns}) > 1:
-            columns = list(map(pickled_values, columns))
-        return columns[0] if len(columns) == 1 else pa.concat_arrays(columns)
-
-    def _column(self, part: Any) -> Any:
-        if isinstance(part, list):
-            return pickled_column(part)
-        values = np.array(part, np.int64 if part.typecode == "B" else None)
-        if part.typecode == "d" and isinstance(self._reducer, Sum | Mean):
-            values += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
-        numbers = number_column(values)
-        return mean_column(numbers) if isinstance(self._reducer, Mean) else numbers
+    def take(self, indices: Any) -> KeyColumns:
+        """Return the keys with these indices."""
+        self._columns = [concat_keys(self._columns)]
+        return self._columns[0].take(number_column(indices))

@@ -5,6 +5,7 @@
     a function            FunctionCombiner   the pairs that the function yields
     Count()               CountCombiner      (key, count)
     Sum()                 SumCombiner        (key, sum)
+    Distinct()            DistinctCombiner   one for each key and distinct value
     TopK(n)               TopCombiner        (key, its largest values)
     Min(), Mean() ...     FoldCombiner       (key, partial result)
 
@@ -18,42 +19,41 @@ from typing import Any
 
 import numpy as np
 
-from jobrunner.arrow import number_column
+from jobrunner.arrow import binary_scalar, number_column
 from jobrunner.errors import TaskError
-from jobrunner.formats.values.object_reuse import copy_pair_if_mutable
-from jobrunner.functions.keys import UnsupportedKey, encode_keys
-from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, Sum, TopK
-from jobrunner.functions.user_function import BadPair, items_of, ready_function
-from jobrunner.shuffle.kernels.columns import compose, encode_values, make_rows, split_composite, value_column
-from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows
-from jobrunner.shuffle.kernels.groups import grouped
+from jobrunner.functions.keys import UnsupportedKey
+from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK
+from jobrunner.functions.user_function import BadPair, ready_function
+from jobrunner.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
+from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows, group_starts, with_first_originals
+from jobrunner.shuffle.kernels.groups import Groups, GroupSorter
 from jobrunner.shuffle.kernels.key_counts import count_rows
-from jobrunner.shuffle.kernels.sorting import sort_rows
-from jobrunner.shuffle.map_side.batch_rows import CountedKeys, bare_rows, rows_of
-from jobrunner.shuffle.map_side.buffer import ROWS_MAX, chunks, unzip
+from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_order, sorted_chunks
+from jobrunner.shuffle.map_side.batch_rows import CountedKeys, bare_rows, column_keys, distinct_values, rows_of
+from jobrunner.shuffle.map_side.buffer import ROWS_MAX, PairBuffer
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
 _TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed a quarter of the rows after this many.
+_SINGLES_MAX = 10_000  # If more keys in a buffer have a single value, they bypass the combine function.
 
 
-def combiner_for(combine: Combine | None, *, composite: str, count_bytes: int) -> "NoCombiner":
-    """Return the combiner for a job's `combine`. `composite` is the option that needs composite keys, or "".
-
-    Counting combiners may hold back rows until `count_bytes` of short keys are pending.
-    """
+def combiner_for(combine: Combine | None, *, buffer_bytes: int, sorter: GroupSorter | None) -> "NoCombiner":
+    """Return the combiner for a job's `combine`. With `sorter`, a combine function receives sorted values."""
     match combine:
         case None:
-            return NoCombiner(composite)
+            return NoCombiner()
         case Count():
-            return CountCombiner(combine, count_bytes)
+            return CountCombiner(combine, buffer_bytes // 16)
         case Sum():
-            return SumCombiner(combine, count_bytes)
+            return SumCombiner(combine, buffer_bytes // 16)
         case TopK():
             return TopCombiner(combine)
+        case Distinct():
+            return DistinctCombiner(combine)
         case BuiltinReducer():
-            return FoldCombiner(combine, composite)
-    return FunctionCombiner(combine, composite)
+            return FoldCombiner(combine)
+    return FunctionCombiner(combine, buffer_bytes, sorter)
 
 
 class NoCombiner:
@@ -62,21 +62,17 @@ class NoCombiner:
     # Folds rows with equal keys in later passes; None if they must not be folded.
     reducer: BuiltinReducer | None = None
 
-    def __init__(self, composite: str = "") -> None:
-        self._composite = composite
-
     def opening(self) -> Iterable[Any]:
         """Call the combine function's setup() and yield the rows that it emits."""
         return ()
 
-    def combine(self, keys: Any, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
         """Return the combined rows of a buffer, in any order. Raises BadValue, TaskError."""
-        return [make_rows(keys, values)]
+        return [keys.with_values(values)]
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
         """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
-        bare = None if self._composite else bare_rows(keys, values)
-        return [bare or rows_of(keys, values, None, composite=self._composite)]
+        return [bare_rows(keys, values) or rows_of(keys, values, None)]
 
     @property
     def has_delayed_rows(self) -> bool:
@@ -96,15 +92,28 @@ class FoldCombiner(NoCombiner):
 
     reducer: BuiltinReducer
 
-    def __init__(self, reducer: BuiltinReducer, composite: str = "") -> None:
-        super().__init__(composite)
+    def __init__(self, reducer: BuiltinReducer) -> None:
         self.reducer = reducer
 
-    def combine(self, keys: Any, values: Any) -> Iterable[Any]:
-        return [fold_rows(make_rows(keys, values), self.reducer)]
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+        return [fold_rows(keys.with_values(values), self.reducer)]
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
-        return [rows_of(keys, values, self.reducer, composite=self._composite)]
+        return [rows_of(keys, values, self.reducer)]
+
+
+class DistinctCombiner(FoldCombiner):
+    """A combiner that drops repeated values. Its rows have composite keys, and the value 1, or 0 for a header."""
+
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+        zeros = number_column(np.zeros(len(keys), np.int64))
+        firsts = keys_of(fold_rows(keys.with_values(zeros), self.reducer))
+        headers = make_rows(compose(firsts.encoded, binary_scalar(b"")), zeros[: len(firsts)], firsts.originals)
+        distinct = compose(keys.encoded, values).unique()
+        return [concat_rows([headers, make_rows(distinct, number_column(np.ones(len(distinct), np.int64)))])]
+
+    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
+        return self.combine(column_keys(keys), distinct_values(keys, values))
 
 
 class TopCombiner(FoldCombiner):
@@ -112,12 +121,15 @@ class TopCombiner(FoldCombiner):
 
     reducer: TopK
 
-    def combine(self, keys: Any, values: Any) -> Iterable[Any]:
-        return [gather_rows(make_rows(keys, values), self.reducer)]
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+        return [gather_rows(keys.with_values(values), self.reducer)]
 
 
 class CountCombiner(FoldCombiner):
-    """A combiner that counts keys. While keys are highly repetitive, it accumulates counts across buffers."""
+    """A combiner that counts keys. While keys are highly repetitive, it accumulates counts across buffers.
+
+    It holds back rows until `count_bytes` of short keys are pending.
+    """
 
     def __init__(self, reducer: BuiltinReducer, count_bytes: int) -> None:
         super().__init__(reducer)
@@ -125,14 +137,17 @@ class CountCombiner(FoldCombiner):
         self._counted: CountedKeys | None = None
         self._keys_repeat = False
 
-    def combine(self, keys: Any, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
         return self._count(keys)
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
         self._counted = self._counted or CountedKeys(self._count_bytes)
         return self._counted.add(keys)
 
-    def _count(self, keys: Any) -> Iterable[Any]:
+    def _count(self, columns: KeyColumns) -> Iterable[Any]:
+        keys = columns.encoded
+        if columns.originals is not None:  # Rows that were held back come first, because they have the earlier keys.
+            return [*self.take_delayed_rows(), with_first_originals(count_rows(keys), columns)]
         if self._counted is None and not self._keys_repeat:
             rows = count_rows(keys)
             self._keys_repeat = len(keys) >= ROWS_MAX and len(rows) * 4 < len(keys)
@@ -155,8 +170,11 @@ class CountCombiner(FoldCombiner):
 class SumCombiner(CountCombiner):
     """A combiner that sums values. In the common case that all values are 1, it counts keys instead."""
 
-    def combine(self, keys: Any, values: Any) -> Iterable[Any]:
-        return self._count(keys) if constant(values) == 1 else [fold_rows(make_rows(keys, values), self.reducer)]
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+        if constant(values) == 1:
+            return self._count(keys)
+        earlier = self.take_delayed_rows() if keys.originals is not None else ()
+        return [*earlier, fold_rows(keys.with_values(values), self.reducer)]
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
         return [rows_of(keys, values, self.reducer)]
@@ -168,9 +186,9 @@ class FunctionCombiner(NoCombiner):
     Rows from the function's setup() and close() are not combined again.
     """
 
-    def __init__(self, function: Any, composite: str) -> None:
-        super().__init__(composite)
-        self._function = ready_function(function)
+    def __init__(self, function: Any, buffer_bytes: int, sorter: GroupSorter | None) -> None:
+        self._function, self._sorter = ready_function(function), sorter
+        self._output = PairBuffer(buffer_bytes, merges_keys=False)
         self._rows_in = self._rows_out = 0
 
     @property
@@ -180,40 +198,33 @@ class FunctionCombiner(NoCombiner):
     def opening(self) -> Iterable[Any]:
         return self._rows_from(self._function.opening)
 
-    def combine(self, keys: Any, values: Any) -> Iterable[Any]:
-        return [self._combine_rows(make_rows(keys, values))]
+    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+        return self._combine_rows(keys.with_values(values))
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
-        return [self._combine_rows(rows_of(keys, values, None, composite=self._composite))]
+        return self._combine_rows(rows_of(keys, values, None))
 
     def closing(self) -> Iterable[Any]:
         return self._rows_from(self._function.closing)
 
-    def _combine_rows(self, rows: Any) -> Any:
+    def _combine_rows(self, rows: Any) -> Iterable[Any]:
         if not self._pays:
-            return rows
-        with self._naming_function():
-            rows = sort_rows(rows)
-            plain_rows = make_rows(*split_composite(rows.column("key"))) if self._composite else rows
-            pairs: list[Any] = []
-            for key, values in grouped([plain_rows] if len(rows) else []):
-                result = self._function.call(key, values)
-                if result is not None:
-                    pairs.extend(map(copy_pair_if_mutable, items_of(result)))
-            self._rows_in += len(rows)
-            self._rows_out += len(pairs)
-            return self._encode(pairs) if pairs else rows.slice(0, 0)
+            return [rows]
+        self._rows_in += len(rows)
+        singles, order = _split_off_singles(rows, sort_order(rows.column("key")))
+        batches = sorted_chunks(rows, order)
+        combined = [*singles, *self._rows_from(lambda: Groups().apply(self._function, batches, self._sorter))]
+        self._rows_out += sum(map(len, combined))
+        return combined
 
-    def _rows_from(self, function: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    def _rows_from(self, emit: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+        """Call `emit` and yield the pairs that it returns as batches of rows."""
         with self._naming_function():
-            yield from map(self._encode, chunks(map(copy_pair_if_mutable, function())))
-
-    def _encode(self, pairs: list[Any]) -> Any:
-        keys, values = unzip(pairs)
-        if not self._composite:
-            return make_rows(encode_keys(keys), value_column(values))
-        composite = compose(encode_keys(keys), encode_values(keys, values, why=self._composite))
-        return make_rows(composite, number_column(np.zeros(len(keys), np.int64)))
+            pairs, output = iter(emit()), self._output
+            while (count := output.fill(pairs)) or output.rows:
+                if output.is_full or not count:
+                    keys, values = output.take()
+                    yield keys.with_values(values)
 
     @contextmanager
     def _naming_function(self) -> Iterator[None]:
@@ -222,3 +233,14 @@ class FunctionCombiner(NoCombiner):
             yield
         except (BadPair, BadValue, UnsupportedKey) as error:
             raise TaskError(f"combine function {self._function.name}: {error}") from error
+
+
+def _split_off_singles(rows: Any, order: Any) -> tuple[list[Any], Any]:
+    """If many keys have only one row, return batches of those rows, and the rest of `order`, which sorts the rows."""
+    if len(rows) <= _SINGLES_MAX or has_repeated_keys(rows.column("key")):
+        return [], order
+    starts = group_starts(rows.column("key").take(number_column(order)))
+    singles = starts[np.diff(starts, append=len(order)) == 1]
+    if len(singles) <= _SINGLES_MAX:
+        return [], order
+    return [rows.take(number_column(np.sort(order[singles])))], np.delete(order, singles)

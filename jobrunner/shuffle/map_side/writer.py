@@ -8,6 +8,7 @@ pairs and how they are divided among calls to `add`, never on timing or free mem
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -15,22 +16,33 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from jobrunner.arrow import number_column
 from jobrunner.files import make_directories
-from jobrunner.functions.keys import decode_keys
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct
 from jobrunner.functions.total_order import cut_order
 from jobrunner.functions.user_function import BadPair
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.shuffle.files.blocks import PartitionFile
-from jobrunner.shuffle.files.merge import merge_all
+from jobrunner.shuffle.files.merge import merge_all, sort_group
 from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
-from jobrunner.shuffle.kernels.columns import concat_rows, largest_row, make_rows, rows_bytes
-from jobrunner.shuffle.kernels.fold import fold_rows
+from jobrunner.shuffle.kernels.columns import (
+    KeyColumns,
+    concat_rows,
+    encode_values,
+    key_columns,
+    key_prefixes,
+    keys_of,
+    largest_row,
+    rows_bytes,
+    value_column,
+    values_list,
+)
+from jobrunner.shuffle.kernels.fold import fold_rows, group_starts
 from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
-from jobrunner.shuffle.kernels.sorting import sort_order, sorted_chunks
-from jobrunner.shuffle.map_side.batch_rows import BareRows, encode_column, join_rows, table_chunks
-from jobrunner.shuffle.map_side.buffer import CompositeBuffer, KeyBuffer, KeyOnlyBuffer, PairBuffer, ValueBuffer, chunks
+from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_order, sorted_chunks
+from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks
+from jobrunner.shuffle.map_side.buffer import DistinctBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.shuffle.timing import phase, phased
 from jobrunner.spec.plan_values import ShufflePlan
@@ -71,14 +83,15 @@ class MapOutputWriter:
         combine: Combine | None = None,
         partition_fn: Callable[..., Any] | None = None,
         *,
-        sort_values: bool = False,
+        is_reduced: bool = True,
         cuts: Sequence[bytes] | None = None,
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
         Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
-        after the first) if given, otherwise by `partition_fn`, otherwise by hash.
+        after the first) if given, otherwise by `partition_fn`, otherwise by hash. Unless the output `is_reduced`, its
+        readers see single pairs, so each pair keeps its own key even if an earlier key is equal.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
@@ -87,9 +100,11 @@ class MapOutputWriter:
         self._partition_fn, self._cuts = partition_fn, cuts
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
         self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
-        composite = "sort_values" if sort_values else "Distinct()" if isinstance(combine, Distinct) else ""
-        self._buffer = _buffer_for(combine, composite, self._half)
-        self._combiner = combiner_for(combine, composite=composite, count_bytes=self._half // 16)
+        self._is_composite = isinstance(combine, Distinct)
+        self._sorts_values = plan.sort_values and is_reduced
+        self._buffer = _buffer_for(combine, self._half, merges_keys=is_reduced)
+        sorter = partial(sort_group, plan, self._scratch) if self._sorts_values else None
+        self._combiner = combiner_for(combine, buffer_bytes=self._half, sorter=sorter)
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
         self._held: list[Any] = []  # Combined but unsorted rows or BareRows.
@@ -129,9 +144,10 @@ class MapOutputWriter:
         """
         if self._combiner.reducer is None:
             self._held_max = self._half * 3 // 2  # The pair buffer stays empty, so held rows can use its memory.
-        for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=not self._buffer.has_values):
+        keys_only = isinstance(self._buffer, KeyOnlyBuffer)
+        for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=keys_only):
             self._flush()
-            self._heavy_hitters.add(keys, encode_column)
+            self._heavy_hitters.add(keys, column_keys)
             self._hold_all(self._combiner.combine_table(keys, values))
         return len(table)
 
@@ -141,7 +157,10 @@ class MapOutputWriter:
             return
         with phase(self._flush_phase):
             keys, values = self._buffer.take()
-            self._heavy_hitters.add(keys, self._buffer.plain_keys)
+            self._heavy_hitters.add(keys)
+            if self._sorts_values:  # Reducers sort the values. Checking one here reports most mistakes early.
+                first = keys.with_values(values).slice(0, 1)
+                encode_values(keys_of(first).to_list(), values_list(first.column("value")), why="sort_values")
             combined = list(self._combiner.combine(keys, values))
         self._hold_all(combined)
 
@@ -170,7 +189,11 @@ class MapOutputWriter:
         """Raise BadPair if any row is larger than shuffle.record_bytes_max."""
         row, size = largest_row(rows)
         if size > self._plan.record_bytes_max:
-            key = decode_keys(self._buffer.plain_keys(rows.column("key").slice(row, 1)))[0]
+            keys = keys_of(rows)
+            if self._is_composite:  # The key's header row, which comes first, has its original.
+                keys = KeyColumns(key_prefixes(keys.encoded), keys.originals)
+                row = keys.encoded.index(keys.encoded[row]).as_py()
+            (key,) = keys.take(number_column(np.array([row]))).to_list()
             raise BadPair(
                 f"the pair with key {key!r:.200} is {size} bytes, more than shuffle.record_bytes_max = "
                 f"{self._plan.record_bytes_max} bytes"
@@ -210,20 +233,29 @@ class MapOutputWriter:
         keys = rows.column("key")
         order = sort_order(keys)
         if self._cuts is not None:
-            ends = [*cut_order(keys, order, self._cuts, composite=self._buffer.is_composite), len(order)]
-        elif self._reducers == 1:
-            ends = [len(order)]
+            ends = [*cut_order(keys, order, self._cuts, composite=self._is_composite), len(order)]
+        elif self._reducers == 1 or not len(order):
+            ends = [len(order)] * self._reducers
         else:
-            reducers = self._reducers_of(self._buffer.plain_keys(keys))
-            order = order[np.argsort(reducers[order], kind="stable")]
+            reducers = self._reducers_of(rows, order)
+            order = order[np.argsort(reducers, kind="stable")]
             ends = np.cumsum(np.bincount(reducers, minlength=self._reducers)).tolist()
         return order, ends
 
-    def _reducers_of(self, keys: Any) -> Any:
-        """Return the reducer number for each key."""
+    def _reducers_of(self, rows: Any, order: Any) -> Any:
+        """Return the reducer number for each row of `order`, which sorts the rows by key."""
+        keys = key_prefixes(rows.column("key")) if self._is_composite else rows.column("key")
+        if self._partition_fn is None and not has_repeated_keys(keys):
+            numbers = partition_of(hash_column(keys), self._reducers)[order]
+        else:
+            starts = group_starts(keys.take(number_column(order)))
+            firsts = KeyColumns(keys, keys_of(rows).originals).take(number_column(order[starts]))
+            numbers = np.repeat(self._partition_keys(firsts), np.diff(starts, append=len(order)))
+        return numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # Enables radix sort.
+
+    def _partition_keys(self, keys: KeyColumns) -> Any:
         if self._partition_fn is None:
-            numbers = partition_of(hash_column(keys), self._reducers)
-            return numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # Enables radix sort.
+            return partition_of(hash_column(keys.encoded), self._reducers)
         self._partitioner = self._partitioner or PartitionFunction(self._partition_fn, self._reducers)
         return self._partitioner.numbers(keys)
 
@@ -259,7 +291,7 @@ class MapOutputWriter:
     ) -> BlockSummary:
         path = Path(self._path)
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
-        held = join_rows(self._held) if self._held else make_rows(KeyBuffer().take(), ValueBuffer(None).take())
+        held = join_rows(self._held) if self._held else key_columns([]).with_values(value_column([]))
         self._held = []
         # The digest is order-independent, so small outputs are digested in one pass rather than per reducer.
         are_few = not self._spills and 0 < rows_bytes(held) <= self._plan.batch_bytes
@@ -298,11 +330,12 @@ class MapOutputWriter:
             yield phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
 
 
-def _buffer_for(combine: Combine | None, composite: str, bytes_max: int) -> PairBuffer:
-    if composite:
-        return CompositeBuffer(bytes_max, composite)
+def _buffer_for(combine: Combine | None, bytes_max: int, *, merges_keys: bool) -> PairBuffer:
     reducer = combine if isinstance(combine, BuiltinReducer) else None
-    return (KeyOnlyBuffer if isinstance(reducer, Count) else PairBuffer)(bytes_max, reducer)
+    kind = (
+        KeyOnlyBuffer if isinstance(reducer, Count) else DistinctBuffer if isinstance(reducer, Distinct) else PairBuffer
+    )
+    return kind(bytes_max, reducer, merges_keys=merges_keys)
 
 
 def write_block(

@@ -31,6 +31,7 @@ from jobrunner.shuffle.files.blocks import (
     HEADER,
     MAPS_MAX,
     PATH,
+    ROWS_VERSION,
     BlocksRequest,
     Status,
     batch_peak,
@@ -274,7 +275,7 @@ class _Source:
             connection.connect()
             connection.sock.settimeout(timeout_s)
             maps = [(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers]
-            body = msgspec.msgpack.encode(BlocksRequest(fetch.job, fetch.stage, fetch.reducer, maps))
+            body = msgspec.msgpack.encode(BlocksRequest(fetch.job, fetch.stage, fetch.reducer, maps, ROWS_VERSION))
             connection.request("POST", PATH, body, {"Authorization": f"Bearer {fetch.cluster_token}"})
             response = connection.getresponse()
             if response.status in (401, 403):

@@ -1,54 +1,39 @@
 """Reduction of one partition's sorted runs to output pairs, in key order."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import chain
 from pathlib import Path
-from types import GeneratorType
 from typing import Any
 
-from jobrunner.functions.keys import decode_keys
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
-from jobrunner.functions.user_function import items_of, returned_items
-from jobrunner.shuffle.files.merge import fold_batches, merge_all
+from jobrunner.functions.user_function import ready_function
+from jobrunner.shuffle.files.merge import fold_batches, merge_all, sort_group
 from jobrunner.shuffle.files.runs import Run
-from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, rows_bytes, split_batches, values_list
-from jobrunner.shuffle.kernels.fold import count_groups, fold_rows, fold_sorted, vectorises
-from jobrunner.shuffle.kernels.groups import doubled, grouped
+from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, keys_of, rows_bytes, values_list
+from jobrunner.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorted, vectorises
+from jobrunner.shuffle.kernels.groups import Groups, with_first_keys
 from jobrunner.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
 
 def reduce_partition(
-    runs: Sequence[Run],
-    reducer: "BuiltinReducer | Callable[[Any, Iterator[Any]], Any]",
-    limits: ShufflePlan,
-    scratch: Path,
-    *,
-    sort_values: bool = False,
-    look: Callable[[int], int] = doubled,
+    runs: Sequence[Run], reducer: Any, limits: ShufflePlan, scratch: Path, groups: Groups | None = None
 ) -> Iterator[Any]:
     """Yield the output pairs of one reducer.
 
-    `runs` must be in map order. `scratch` is an existing directory for multi-pass merges. With `sort_values`, the runs
-    must have composite keys. With a built-in reducer, they must contain its partial results, so the maps must have used
-    it as their combiner.
+    `runs` must be in map order. `scratch` is an existing directory for multi-pass merges. With a built-in reducer, the
+    runs must contain its partial results, so the maps must have used it as their combiner.
 
-    Any other reducer is called as f(key, values) and may return None for no pairs. See `grouped` for `values` and
-    `look`.
+    Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key.
 
     Raises CorruptData, BadValue, BadResult, and propagates exceptions from user code.
     """
     if isinstance(reducer, BuiltinReducer):
-        yield from _fold(_folded_runs(runs, reducer, limits, scratch), reducer)
-        return
-    batches = merge_all(runs, limits, scratch)
-    for key, values in grouped(split_batches(batches) if sort_values else batches, look):
-        result = reducer(key, values)
-        if type(result) is GeneratorType:  # Inlined `items_of`, to save a call per key.
-            if (returned := (yield from result)) is not None:
-                yield from returned_items(returned)
-        elif result is not None:
-            yield from items_of(result)
+        return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
+    function = ready_function(reducer)
+    sorter = partial(sort_group, limits, scratch) if limits.sort_values else None
+    return function.around((groups or Groups()).apply(function, merge_all(runs, limits, scratch), sorter))
 
 
 def reduce_rows(
@@ -57,7 +42,7 @@ def reduce_rows(
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if isinstance(reducer, BuiltinReducer):
         return _folded_runs(runs, reducer, limits, scratch)
-    return merge_all(runs, limits, scratch)
+    return with_first_keys(merge_all(runs, limits, scratch))
 
 
 def gives_rows(reducer: Any) -> bool:
@@ -69,7 +54,7 @@ def gives_rows(reducer: Any) -> bool:
 
 def pairs_of(rows: Any) -> Iterator[tuple[Any, Any]]:
     """Return rows as pairs of Python values."""
-    return zip(decode_keys(rows.column("key")), values_list(rows.column("value")), strict=True)
+    return zip(keys_of(rows).to_list(), values_list(rows.column("value")), strict=True)
 
 
 def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
@@ -100,12 +85,10 @@ def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:
     return concat_rows(held) if held else None
 
 
-def _fold(batches: Iterator[Any], reducer: BuiltinReducer) -> Iterator[Any]:
-    """Convert folded batches with distinct keys to output pairs."""
+def _finish(batches: Iterator[Any], reducer: BuiltinReducer) -> Iterator[Iterator[Any]]:
+    """Convert folded batches with distinct keys to iterators of output pairs."""
     if isinstance(reducer, Distinct):
-        batches = fold_batches(map(count_groups, split_batches(batches)), Count())
+        batches = fold_batches(map(count_distinct, batches), Count())
         reducer = Count()
-    plain = type(reducer).finish is BuiltinReducer.finish
     for rows in batches:
-        values = values_list(rows.column("value"))
-        yield from zip(decode_keys(rows.column("key")), values if plain else map(reducer.finish, values), strict=True)
+        yield zip(keys_of(rows).to_list(), map(reducer.finish, values_list(rows.column("value"))), strict=True)

@@ -15,6 +15,7 @@ from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.planner.plan import ShufflePlan
 from jobrunner.shuffle.files.blocks import read_index
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
+import msgspec
 from jobrunner.functions.reducers import Sum
 from jobrunner.shuffle.files.runs import FileRun
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
@@ -42,13 +43,13 @@ def work(count, name, buffer):
     path, scratch = directory / f"{name}.jrb", directory / name
     scratch.mkdir()
     attempt = AttemptId(JobId("j"), StageName("map"), 0, 0)
-    sort_values = what == "sorted"
-    writer = MapOutputWriter(scratch, path, attempt, Token(1), 1, limits(buffer), combine, sort_values=sort_values)
+    plan = msgspec.structs.replace(limits(buffer), sort_values=what == "sorted")
+    writer = MapOutputWriter(scratch, path, attempt, Token(1), 1, plan, combine)
     writer.add(given)
     spills = writer.finish().spills
     index = read_index(path)
     run = FileRun(path, index.offsets[0], index.lengths[0])
-    pairs = reduce_partition([run], combine or total, limits(buffer), scratch, sort_values=sort_values)
+    pairs = reduce_partition([run], combine or total, plan, scratch)
     return spills, sum(1 for _ in pairs)
 
 

@@ -19,7 +19,7 @@ from jobrunner.formats.jsonl import JsonLines
 from jobrunner.formats.text import Text, encode_text
 from jobrunner.functions.keys import encode_key
 from jobrunner.planner.build import plan_splits
-from jobrunner.shuffle.map_side.batch_rows import encode_column
+from jobrunner.shuffle.map_side.batch_rows import column_keys
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
 from jobrunner.storage.listing import list_inputs
@@ -52,7 +52,7 @@ def read(
     ]
     if isinstance(shape, Text):
         batches = [batch for piece in pieces for batch in record_batches(words, files, [piece], {})]
-        columns = [encode_column(batch.column("line")).to_pylist() for batch in batches]
+        columns = [column_keys(batch.column("line")).encoded.to_pylist() for batch in batches]
         assert [key for column in columns for key in column] == list(map(encode_key, records))
     return records
 

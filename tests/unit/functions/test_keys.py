@@ -1,103 +1,116 @@
-"""The canonical key encoding: ordering, round trips, and consistency of list and single-key encoding."""
+"""The canonical key encoding, compared with Python's own equality and order."""
 
-import enum
 import math
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from fractions import Fraction
+from itertools import combinations
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.functions.keys import UnsupportedKey, decode_key, decode_keys, encode_key, encode_keys
+from jobrunner.functions.keys import (
+    UnsupportedKey,
+    decode_keys,
+    encode_key,
+    encode_keys,
+    has_native_order,
+    normalize_key,
+)
+from tests.support.shuffle_pipeline import EQUAL_KEYS, key_order
 
-texts = st.text(st.characters(codec=None), max_size=8)
-decimals = st.decimals(allow_nan=False) | st.builds(
-    lambda sign, digits, exponent: Decimal((sign, tuple(digits), exponent)),
-    st.integers(0, 1), st.lists(st.integers(0, 9), min_size=1, max_size=6), st.integers(-8, 8),
-)  # fmt: skip
+texts = st.text(st.characters(codec=None), max_size=8) | st.text("a\x00\x06", max_size=3)
 integers = (
     st.integers() | st.integers(-(1 << 200), 1 << 200) | st.sampled_from([(1 << 63) - 1, 1 << 63, -(1 << 63) - 1])
 )
-scalars = (
-    st.none() | st.booleans() | integers | st.floats(allow_nan=False) | decimals | texts | st.binary(max_size=8)
-    | st.dates() | st.datetimes() | st.datetimes(timezones=st.just(UTC))
-)  # fmt: skip
-keys = st.recursive(scalars, lambda inner: st.lists(inner, max_size=3).map(tuple), max_leaves=6)
-
-KINDS = [type(None), bool, int, float, Decimal, str, bytes, date, datetime, tuple]
-
-
-def order(key: Any) -> tuple[Any, ...]:
-    """Return a Python sort key that models the intended order."""
-    kind = KINDS.index(type(key))
-    if isinstance(key, tuple):
-        return (kind, tuple(map(order, key)))
-    if isinstance(key, Decimal):
-        exponent = key.as_tuple().exponent
-        return (kind, key, not key.is_signed(), exponent if isinstance(exponent, int) else 0)
-    if isinstance(key, datetime):
-        aware = key.tzinfo is not None
-        return (kind, aware, key)
-    return (kind,) if key is None else (kind, key)
+floats = st.floats() | st.floats(-3, 3) | st.floats(-1e-3, 1e-3)
+numbers = st.booleans() | integers | floats | st.decimals().filter(lambda key: not key.is_snan()) | st.fractions()
+zones = st.sampled_from([UTC, timezone(timedelta(hours=2))])
+KINDS = [
+    st.none(), st.booleans(), integers, st.integers(-9, 9), floats, numbers, texts, st.binary(max_size=8), st.dates(),
+    st.datetimes(), st.datetimes(timezones=zones),
+]  # fmt: skip
+keys = st.recursive(st.one_of(KINDS), lambda inner: st.lists(inner, max_size=3).map(tuple), max_leaves=6)
 
 
-@given(keys, keys)
-def test_byte_order_matches_key_order(left: Any, right: Any) -> None:
+def assert_same_order(some: list[Any]) -> None:
+    for left, right in combinations(some, 2):
+        assert (encode_key(left) < encode_key(right)) == (key_order(left) < key_order(right)), (left, right)
+        assert (encode_key(left) == encode_key(right)) == (key_order(left) == key_order(right)), (left, right)
+
+
+@given(st.lists(keys, max_size=5))
+def test_byte_order_matches_key_order(some: list[Any]) -> None:
     """Merging compares bytes, so any deviation from the documented order would split groups."""
-    assert (encode_key(left) < encode_key(right)) == (order(left) < order(right))
-    assert (encode_key(left) == encode_key(right)) == (order(left) == order(right))
+    assert_same_order(some)
 
 
-@given(keys)
-def test_key_round_trips(key: Any) -> None:
-    """The reducer must see the key that the mapper emitted."""
-    back = decode_key(encode_key(key))
-    assert order(back) == order(key)
-    assert encode_key(back) == encode_key(key)
+@given(floats.filter(math.isfinite) | st.fractions(), st.integers(0, 90), keys)
+def test_close_numbers_compare_exactly(number: Any, digits: int, after: Any) -> None:
+    """Rounding either of two numbers to the other's type would merge distinct keys, or misorder them."""
+    exact, step = Fraction(number), Fraction(1, 10**digits)
+    close = [number, exact, exact + step, exact - step, exact + step / 3, Decimal(float(number)), math.floor(exact)]
+    close += [Decimal(repr(float(number))), math.nextafter(number, 0)]
+    assert_same_order(close + [(key, after) for key in close])
 
 
-@given(st.lists(keys, max_size=5) | st.lists(texts) | st.lists(integers) | st.lists(st.floats()))
-def test_list_encoding_matches_single_key_encoding(some: list[Any]) -> None:
+@pytest.mark.parametrize("equal", [*EQUAL_KEYS, [1.5, np.float32(1.5), np.float64(1.5)], [1, np.int8(1), np.True_]])
+def test_equal_keys_share_encoding_and_normal_form(equal: list[Any]) -> None:
+    assert len({encode_key(key) for key in equal} | {encode_key(normalize_key(equal[0]))}) == 1
+    assert len({repr(normalize_key(key)) for key in equal}) == 1
+
+
+def test_times_around_clock_changes_are_equal_as_in_dict() -> None:
+    """Python treats a repeated or skipped local time as equal only to itself in the same zone, whatever its fold."""
+    berlin, paris = ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Paris")
+    times = [
+        datetime(2026, month, day, hour, 30, fold=fold, tzinfo=zone)
+        for month, day in ((3, 29), (10, 25))
+        for hour in range(4)
+        for fold in (0, 1)
+        for zone in (berlin, paris, UTC)
+    ]
+    for left, right in combinations(times, 2):
+        assert (encode_key(left) == encode_key(right)) == (len({left, right}) == 1), (left, right)
+
+
+@given(st.lists(st.sampled_from(KINDS), min_size=1, max_size=3), st.booleans(), st.data())
+def test_list_encoding_matches_single_key_encoding(kinds: list[Any], is_tuple: bool, data: Any) -> None:
     """The fast and slow paths must send a key to the same place."""
-    column = encode_keys(some)
-    assert column.to_pylist() == [encode_key(key) for key in some]
-    assert repr(decode_keys(column)) == repr([decode_key(encode_key(key)) for key in some])
+    some = data.draw(st.lists(st.tuples(*kinds) if is_tuple else kinds[0], min_size=1, max_size=4)) * 32
+    assert encode_keys(some).to_pylist() == [encode_key(key) for key in some]
 
 
-def test_equal_values_of_different_types_are_distinct_keys() -> None:
-    """A dict merges 1, 1.0 and True; a group-by must not."""
-    assert len({encode_key(key) for key in (True, 1, 1.0, "1", b"1", Decimal(1), (1,))}) == 7
+@given(st.sampled_from([texts, integers, st.binary(), st.none(), texts | integers | st.none()]), st.data())
+def test_decodable_keys_round_trip(kind: Any, data: Any) -> None:
+    some = data.draw(st.lists(kind, min_size=1, max_size=4)) * 33
+    assert repr(decode_keys(encode_keys(some)[1:])) == repr(some[1:])
 
 
-def test_float_zeros_and_nans_are_canonicalized() -> None:
-    assert encode_key(-0.0) == encode_key(0.0)
-    assert encode_key(float("nan")) == encode_key(-float("nan")) > encode_key(math.inf)
-    assert math.isnan(decode_key(encode_key(float("nan"))))
-    assert decode_key(encode_key(Decimal("NaN"))).is_nan()
+@pytest.mark.parametrize("value", [math.nan, ("a", (Decimal("NaN"),)), {1}, ("a", [1]), np.float32(1)])
+def test_values_that_python_cannot_sort_reliably_are_detected(value: Any) -> None:
+    ordinary = [1, 2.5, ("a", Decimal(1), datetime(2026, 1, 1)), None, *EQUAL_KEYS[0]]
+    assert has_native_order(ordinary) and not has_native_order([*ordinary, value])
 
 
-def test_aware_datetimes_order_by_instant_then_offset() -> None:
-    east = datetime(2020, 1, 1, 12, tzinfo=timezone(timedelta(hours=2)))
-    assert encode_key(east) > encode_key(east.astimezone(UTC))  # The same instant.
-    assert encode_key(east) < encode_key(east.astimezone(UTC) + timedelta(microseconds=1))
-    assert decode_key(encode_key(east)).utcoffset() == timedelta(hours=2)
+class Caseless(str):
+    def __eq__(self, other: object) -> bool:
+        return self.lower() == str(other).lower()
+
+    def __hash__(self) -> int:
+        return hash(self.lower())
 
 
-def test_subclasses_of_str_int_and_float_encode_as_plain_values() -> None:
-    colour = enum.IntEnum("Colour", ["RED"])
-    word = enum.StrEnum("Word", {"A": "a"})
-    assert encode_key(colour.RED) == encode_key(1)
-    assert encode_key(word.A) == encode_key("a") == encode_keys([word.A, "b"])[0].as_py()
-    assert encode_key(np.float64(1.5)) == encode_key(1.5)
-
-
-@pytest.mark.parametrize("key", [[1], {1}, {}, 1j, np.ones(1), object(), (1, [2]), Decimal("sNaN"), bytearray(b"")])
+@pytest.mark.parametrize(
+    "key",
+    [[1], {1}, {}, 1j, np.ones(1), object(), (1, [2]), Decimal("sNaN"), Decimal("1E+10001"), bytearray(), Caseless()],
+)
 def test_error_names_unsupported_key_type(key: Any) -> None:
-    """Such keys would not round-trip or could not be ordered."""
-    with pytest.raises(UnsupportedKey, match="of type"):
-        encode_key(key)
-    with pytest.raises(UnsupportedKey):
-        encode_keys(["a", key])
+    """Such keys could not be ordered, or would be grouped differently than in a dict."""
+    for some in (["a", key], [key] * 40):
+        with pytest.raises(UnsupportedKey, match="of type"):
+            encode_keys(some)

@@ -18,7 +18,7 @@ import pytest
 
 from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
 from jobrunner.formats.text import Text, TextWriter
-from jobrunner.functions.keys import decode_key, encode_key
+from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
@@ -30,6 +30,7 @@ from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
+from tests.support.shuffle_pipeline import key_order, model
 
 TEXTS = ["", "a", "b", "ab", "abcdefgh", "abcdefghi", "é", "longer than eight", "a\x00", "\x06"]
 KEYS: list[list[Any]] = [
@@ -150,12 +151,8 @@ class Case:
 
     def expected(self) -> list[bytes]:
         """Return the expected output lines in key order."""
-        groups: dict[bytes, list[Any]] = {}
-        for key, value in self.pairs:
-            groups.setdefault(encode_key(key), []).append(value)
-        return [
-            as_text([pair]) for encoded in sorted(groups) for pair in self.reduce(decode_key(encoded), groups[encoded])
-        ]
+        groups = model([self.pairs])
+        return [as_text([pair]) for key in sorted(groups, key=key_order) for pair in self.reduce(key, groups[key])]
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> "Output":
         self.parts[partition] = Output()

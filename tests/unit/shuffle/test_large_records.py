@@ -25,7 +25,8 @@ SMALL, LARGE = b"x", b"x" * 100_000
 def writer(directory: Path, number: int = 0, combine: Any = None, *, sort_values: bool = False) -> MapOutputWriter:
     attempt = AttemptId(JobId("j-x"), StageName("map"), number, 0)
     path = directory / f"{number}.jrb"
-    return MapOutputWriter(directory / "scratch", path, attempt, Token(1), 1, PLAN, combine, sort_values=sort_values)
+    plan = msgspec.structs.replace(PLAN, sort_values=sort_values)
+    return MapOutputWriter(directory / "scratch", path, attempt, Token(1), 1, plan, combine)
 
 
 def run_of(directory: Path, number: int, pairs: list[Any]) -> FileRun:

@@ -3,6 +3,7 @@
 import itertools
 import math
 import pickle
+import zlib
 from collections.abc import Callable, Iterator
 from fractions import Fraction
 from pathlib import Path
@@ -17,14 +18,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.errors import TaskError
-from jobrunner.functions.keys import UnsupportedKey, encode_key, encode_keys
-from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, First, Max, Mean, Min, Sum
+from jobrunner.functions.keys import UnsupportedKey, encode_keys
+from jobrunner.functions.reducers import BadValue, BuiltinReducer, Collect, Count, Distinct, First, Max, Mean, Min, Sum
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
 from jobrunner.shuffle.files.blocks import read_index
 from jobrunner.shuffle.kernels.partition import hash_column, partition_of
-from jobrunner.shuffle.map_side.buffer import BadPair
+from jobrunner.shuffle.map_side.buffer import BadPair, PairBuffer
 from jobrunner.shuffle.map_side.writer import BlockSummary
-from tests.support.shuffle_pipeline import Pairs, check_order, collect, keys, model, run, small, write
+from tests.support.shuffle_pipeline import (
+    EQUAL_KEYS,
+    Pairs,
+    Point,
+    assert_output,
+    collect,
+    keys,
+    model,
+    run,
+    small,
+    write,
+)
 
 
 class Unpicklable:
@@ -35,16 +47,16 @@ class Unpicklable:
 ints = st.integers(-5, 5) | st.integers() | st.booleans() | st.sampled_from([(1 << 63) - 1, -(1 << 63), 1 << 62])
 ones = st.tuples(st.lists(keys, max_size=40), ints).map(lambda both: [(key, both[1]) for key in both[0]])
 some_ints = st.lists(st.lists(st.tuples(keys, ints), max_size=40) | ones, max_size=4)
-anything = ints | st.text(max_size=3) | st.none() | st.lists(st.integers(), max_size=2) | st.floats(allow_nan=False)
+anything = keys | st.lists(keys, max_size=2) | st.tuples(ints, st.sets(ints, max_size=1)) | st.binary(max_size=2)
 
 
 @settings(max_examples=30, deadline=None)
-@given(maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=4), reducers=st.integers(1, 5))
+@given(
+    maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=4) | some_ints, reducers=st.integers(1, 5)
+)
 def check_collect(maps: list[Pairs], reducers: int) -> None:
     outputs, _ = run(maps, reducers, collect)
-    check_order(outputs)
-    got = {encode_key(key): values for pairs in outputs for key, values in pairs}
-    assert repr(sorted(got.items())) == repr(sorted(model(maps).items()))
+    assert_output(outputs, model(maps))
     for reducer, pairs in enumerate(outputs):
         hashes = hash_column(encode_keys([key for key, _ in pairs]))
         assert set(partition_of(hashes, reducers).tolist()) <= {reducer}
@@ -60,13 +72,8 @@ def test_values_reach_reducer_in_emission_order() -> None:
 @given(maps=some_ints, reducers=st.integers(1, 5), reducer=st.sampled_from([Sum(), Min(), Max(), Count()]))
 def check_ready(maps: list[Pairs], reducers: int, reducer: BuiltinReducer) -> None:
     outputs, _ = run(maps, reducers, reducer, reducer)
-    check_order(outputs)
-    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
     plain: dict[type, Callable[[list[Any]], Any]] = {Sum: sum, Min: min, Max: max, Count: len}
-    want = {key: plain[type(reducer)](values) for key, values in model(maps).items()}
-    assert got == want
-    if not isinstance(reducer, Min | Max):
-        assert all(type(value) is int for value in got.values())
+    assert_output(outputs, {key: plain[type(reducer)](values) for key, values in model(maps).items()})
 
 
 @small
@@ -80,6 +87,7 @@ def test_folding_before_sorting_matches_merge() -> None:
             assert run(maps, 2, reducer, reducer)[0] == fitting
 
 
+@small
 def test_builtin_reducers_match_python() -> None:
     """An overflowing int64 sum, or Min turning True into 1, would be silently wrong."""
     check_ready()
@@ -92,8 +100,7 @@ def check_user_combine(maps: list[Pairs], reducers: int) -> None:
         yield key, sum(values)
 
     outputs, _ = run(maps, reducers, total, total)
-    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
-    assert got == {key: sum(values) for key, values in model(maps).items()}
+    assert_output(outputs, {key: sum(values) for key, values in model(maps).items()})
 
 
 @small
@@ -102,11 +109,11 @@ def test_combiner_does_not_change_result() -> None:
 
 
 @settings(max_examples=20, deadline=None)
-@given(maps=st.lists(st.lists(keys.filter(lambda key: type(key) is not tuple), max_size=40), max_size=3))
+@given(maps=st.lists(st.lists(keys.filter(lambda key: not isinstance(key, tuple)), max_size=40), max_size=3))
 def check_bare(maps: list[list[Any]]) -> None:
     outputs, _ = run(maps, 2, Count(), Count(), bare=True)
-    got = {encode_key(key): value for pairs in outputs for key, value in pairs}
-    assert got == {key: len(ones) for key, ones in model([[(key, 1) for key in some] for some in maps]).items()}
+    groups = model([[(key, 1) for key in some] for some in maps])
+    assert_output(outputs, {key: len(ones) for key, ones in groups.items()})
 
 
 @small
@@ -255,20 +262,42 @@ def test_sums_use_values_as_yielded() -> None:
     assert pairs[0][1].tolist() == [4_950, 100]
 
 
-def test_few_large_values_are_buffered_at_once(tmp_path: Path) -> None:
+@pytest.mark.parametrize("value", [b"x" * 10_000, [b"x" * 10_000], (1, b"x" * 10_000)], ids=type)
+def test_few_large_values_are_buffered_at_once(value: Any) -> None:
     """A chunk of 2,000 one-megabyte values would exhaust memory regardless of the buffer limit."""
-    held: list[int] = []
+    buffer, pairs = PairBuffer(32_768), zip(range(200), itertools.repeat(value))
+    assert [buffer.fill(pairs) for _ in range(3)] == [1, 1, 1]
 
-    def slice_(source: Any, count: int) -> Any:
-        held.append(count)
-        return itertools.islice(source, count)
 
-    with (
-        patch("jobrunner.shuffle.map_side.buffer.islice", slice_),
-        patch("jobrunner.formats.values.object_reuse.islice", slice_),
-    ):
-        write(tmp_path, ((i, b"x" * 10_000) for i in range(200)))
-    assert max(held) == 1
+def test_references_within_value_are_preserved() -> None:
+    shared, cyclic = [1], list[Any]()
+    cyclic.append(cyclic)
+    (pairs,), _ = run([[("k", (shared, shared)), ("k", cyclic), ("k", (shared, shared))]], 1, collect)
+    first, second, third = pairs[0][1]
+    assert first[0] is first[1] and second[0] is second and third[0] is not first[0]
+
+
+def test_digest_is_independent_of_emission_order_and_identity(tmp_path: Path) -> None:
+    """A map that collects results from threads, or caches strings, must not be reported as nondeterministic."""
+    pairs: Pairs = [((n % 7, "k"), [n] if n % 50 == 0 else (str(n % 3 + 10), None, "ten")) for n in range(300)]
+    again = pickle.loads(pickle.dumps(pairs))[::-1]
+    assert write(tmp_path, pairs)[1].digest == write(tmp_path, again, number=1)[1].digest
+
+
+@pytest.mark.parametrize("equal", EQUAL_KEYS, ids=repr)
+@pytest.mark.parametrize("reducer", [Collect(), Distinct()], ids=repr)
+def test_partition_function_cannot_separate_equal_keys(equal: list[Any], reducer: Any) -> None:
+    def by_text(key: Any, reducers: int) -> int:
+        return zlib.crc32(repr(key).encode()) % reducers
+
+    combine = reducer if isinstance(reducer, Distinct) else None
+    outputs, _ = run([[(key, 7)] for key in equal[::-1]], 11, reducer, combine, partition=by_text)
+    assert_output(outputs, {equal[-1]: 1 if combine else [7] * len(equal)})
+
+
+def test_partition_function_may_use_fields_of_named_tuple() -> None:
+    outputs, _ = run([[(Point(n, "y"), n) for n in range(2)]], 2, collect, partition=lambda key, reducers: key.x)
+    assert outputs == [[(Point(0, "y"), [0])], [(Point(1, "y"), [1])]]
 
 
 def test_key_spanning_many_batches_keeps_map_order() -> None:

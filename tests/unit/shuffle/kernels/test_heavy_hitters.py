@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from jobrunner import Distinct, First, Max, Mean, Sum, TopK
-from jobrunner.functions.keys import encode_keys
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.values import KEYS_MAX, PARTITIONS_MAX, heaviest_partitions
 from jobrunner.shuffle.files.blocks import read_index, read_partition_bytes
 from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import BytesRun
+from jobrunner.shuffle.kernels.columns import key_columns
 from jobrunner.shuffle.kernels.partition import HeavyHitters
 from jobrunner.shuffle.map_side.writer import write_block
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
@@ -29,7 +29,7 @@ def test_small_map_is_counted_exactly() -> None:
     """Sampling a small input would only add error."""
     heavy = HeavyHitters()
     for _ in range(3):
-        heavy.add(encode_keys(["a", "b", "a", 1]))
+        heavy.add(key_columns(["a", "b", "a", 1]))
     assert [(one.key, one.rows) for one in heavy.heaviest()] == [("'a'", 6), ("1", 3), ("'b'", 3)]
 
 
@@ -39,7 +39,7 @@ def test_heavy_hitters_are_found_with_approximate_counts() -> None:
     for seed in range(4):
         keys = zipf(50_000, seed)
         true.update(keys)
-        heavy.add(encode_keys(keys))
+        heavy.add(key_columns(keys))
     found = heavy.heaviest()
     assert len(found) <= KEYS_MAX
     assert [one.key for one in found[:3]] == [repr(key) for key, _ in true.most_common(3)]
@@ -51,7 +51,7 @@ def test_periodic_keys_do_not_bias_sample() -> None:
     """A map that yields the same few keys per record is periodic, so a fixed stride could see only one key."""
     for period in (2, 3, 8, 12, 24):
         heavy = HeavyHitters()
-        heavy.add(encode_keys(list(range(period)) * (100_000 // period)))
+        heavy.add(key_columns(list(range(period)) * (100_000 // period)))
         shares = [one.rows / 100_000 for one in heavy.heaviest()]
         assert len(shares) == min(period, KEYS_MAX)
         assert all(abs(share - 1 / period) < 0.5 / period for share in shares), (period, shares)
@@ -60,7 +60,7 @@ def test_periodic_keys_do_not_bias_sample() -> None:
 def test_long_keys_are_truncated_but_stay_distinct() -> None:
     """They are stored in the masters' log for every map, and keys with a common prefix must remain distinct."""
     heavy = HeavyHitters()
-    heavy.add(encode_keys(["x" * 10_000, "x" * 10_000 + "y"]))
+    heavy.add(key_columns(["x" * 10_000, "x" * 10_000 + "y"]))
     found = [one.key for one in heavy.heaviest()]
     assert len(set(found)) == 2 and max(map(len, found)) < 100
 
@@ -111,6 +111,6 @@ def test_empty_part_writes_no_file(tmp_path: Path) -> None:
 def test_heavy_hitter_in_last_rows_is_found() -> None:
     """A stride that is rounded down would reach only the first 512 of 1,000 rows."""
     heavy = HeavyHitters()
-    heavy.add(encode_keys([*range(600), *["last"] * 400]))
+    heavy.add(key_columns([*range(600), *["last"] * 400]))
     first = heavy.heaviest()[0]
     assert first.key == "'last'" and abs(first.rows - 400) < 5

@@ -12,6 +12,7 @@ import pytest
 
 from jobrunner.functions.keys import encode_keys
 from jobrunner.functions.reducers import Mean, Sum
+from jobrunner.shuffle.files.blocks import ROWS_VERSION
 from jobrunner.shuffle.kernels.partition import HASH_VERSION, hash_column, partition_of, rows_digest
 
 KEYS = ["", "a", "hello world", "x" * 300, None, True, -1, 1 << 70, 1.5, b"\x00", ("a", 1)]
@@ -21,15 +22,15 @@ GOLDEN = [
     "0xb4224f941cebd5dc",
     "0xae1ed476271fce55",
     "0x6b473cf5f3372322",
-    "0xabe1dc6180760ace",
+    "0xa2888ec05e9a148e",
     "0xe9d6ef65fa3d1b42",
     "0xc8bb39790d781ff9",
-    "0xbb022b49c73780e8",
+    "0xf32cdef28f5851aa",
     "0x731eaf90356021d2",
     "0x99832a99b5fbb2ee",
 ]
 
-GOLDEN_DIGEST = "0xbd601052c4b626df"
+GOLDEN_DIGEST = "0x107a9476f6889001"
 
 PROGRAM = f"""
 from jobrunner.functions.keys import encode_keys
@@ -40,7 +41,7 @@ print(hash_column(encode_keys({KEYS!r})).tolist())
 
 def test_hash_matches_pinned_values() -> None:
     """Otherwise a map rerun by another version would send a key to a different reducer."""
-    assert HASH_VERSION == 1
+    assert (HASH_VERSION, ROWS_VERSION) == (1, 2)
     assert [hex(value) for value in hash_column(encode_keys(KEYS)).tolist()] == GOLDEN
 
 

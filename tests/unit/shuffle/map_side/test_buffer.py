@@ -1,9 +1,8 @@
-"""Pair buffers. The fast path for constant int values must match the slow path or decline."""
+"""Pair buffers: whichever loop reads a pair, it is stored as it was yielded."""
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from decimal import Decimal
-from enum import IntEnum
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.formats.values.object_reuse import RefilledList, take_until_mutable
-from jobrunner.functions.keys import decode_keys
-from jobrunner.functions.reducers import Sum
+from jobrunner.functions.pickling import _SEPARATOR
 from jobrunner.shuffle.kernels.columns import values_list
-from jobrunner.shuffle.map_side.buffer import BadPair, KeyBuffer, ValueBuffer, counted_keys, unzip, unzip_same
+from jobrunner.shuffle.map_side.buffer import BadPair, PairBuffer, counted_keys, unzip
+from tests.support.shuffle_pipeline import keys
 
 items = st.lists(
     st.one_of(
@@ -28,24 +27,25 @@ items = st.lists(
 )
 
 
-class One(IntEnum):
-    ONE = 1
-
-
 class Named(NamedTuple):
     key: Any
     value: Any
 
 
-values = st.sampled_from([1, 1, 1, True, 1.0, One.ONE, Decimal(1), None, 2, 1 << 63, -(1 << 63), 0, -1, 300, "1"])
-keys = st.sampled_from(["a", "b", "\x06", 1, True, 1.0, b"a", None, ("a", 1)])
+values = st.sampled_from([1, 1, 1, True, 1.0, Decimal(1), None, 2, 1 << 63, -(1 << 63), "1", b"1", (1, "a"), [1]])
 two = st.tuples(keys, values)
-pairs = st.lists(
-    two
-    | two.map(list)
-    | two.map(lambda pair: Named(*pair))
-    | st.sampled_from([(), ("a",), ("a", 1, 1), "a1", {"a", 1}])
-) | st.tuples(st.lists(keys, min_size=1), values).map(lambda all_: [(key, all_[1]) for key in all_[0]])
+runs = st.lists(two | two.map(list) | two.map(lambda pair: Named(*pair))) | st.builds(
+    lambda keys, value: [(key, value) for key in keys], st.lists(st.text(max_size=1)) | st.lists(keys), values
+)
+
+
+def read(pairs: Iterable[Any], **options: Any) -> list[tuple[Any, Any]]:
+    buffer, source = PairBuffer(1 << 20, **options), iter(pairs)
+    while buffer.fill(source):
+        pass
+    keys, values = buffer.take()
+    assert buffer.bytes == 0
+    return list(zip(keys.to_list(), values_list(values), strict=True)) if keys else []
 
 
 @given(items)
@@ -56,24 +56,23 @@ def test_counted_key_is_independent_of_neighbors(given: list[Any]) -> None:
     ]
 
 
-@given(pairs.filter(bool))
-def test_constant_value_fast_path_matches_unzip(given: list[Any]) -> None:
-    """It must not accept non-pairs, turn 1.0 or True into 1, or overflow on a 65-bit int."""
-    same = unzip_same(given)
-    if same is None:
-        return
-    assert unzip(given) == (same[0], [same[1]] * len(given))
-    assert all(type(value) is int for value in unzip(given)[1])
-    quick, slow = ValueBuffer(Sum()), ValueBuffer(Sum())
-    quick.add_same(same[1], len(given))
-    slow.add([same[1]] * len(given), same[0])
-    assert quick.bytes == slow.bytes and quick.take() == slow.take()
+@given(st.lists(runs, max_size=4))
+def test_pairs_round_trip_in_order(some: list[list[Any]]) -> None:
+    """No loop may turn 1.0 or True into 1, overflow on a 65-bit int, or split a key at the separator of strings."""
+    pairs = [pair for run in some for pair in run]
+    assert repr(read(pairs, merges_keys=False)) == repr([(key, value) for key, value in pairs])
 
 
-def test_constant_value_pairs_take_fast_path() -> None:
-    """Otherwise the previous test would pass vacuously."""
-    for value in (1, 0, -5, 255, 256, (1 << 63) - 1, -(1 << 63)):
-        assert unzip_same([("a", value), ("b", value)]) == (["a", "b"], value)
+def test_values_that_contain_row_separator_round_trip() -> None:
+    pairs = [("k", (number, _SEPARATOR if number == 5 else b"")) for number in range(20)]
+    assert read(pairs) == pairs
+
+
+def test_unpicklable_key_is_replaced_by_its_builtin_value() -> None:
+    class Text(str):
+        pass
+
+    assert repr(read([(Text("a"), 1)])) == "[('a', 1)]"
 
 
 @pytest.mark.parametrize(
@@ -81,38 +80,17 @@ def test_constant_value_pairs_take_fast_path() -> None:
     ["a1", {"a": 0, 1: 0}, {"a", 1}, deque(("a", 1)), np.array(["a", 1], object), ("a",), ("a", 1, 1), (), 1, None],
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_pair_lookalike_is_rejected(item: Any, place: int) -> None:
+@pytest.mark.parametrize("pair", [("a", 1), (1, 1), ("a", [1])])
+def test_pair_lookalike_is_rejected(item: Any, place: int, pair: Any) -> None:
     """Any two-item iterable that ends in 1 unpacks like a pair."""
-    given: list[Any] = [("a", 1), ("b", 1)]
+    given = [pair] * 3
     given.insert(place, item)
-    assert unzip_same(given) is None
-    with pytest.raises(BadPair, match="pairs, got"):
-        unzip(given)
+    for consume in (read, unzip):
+        with pytest.raises(BadPair, match="pairs, got"):
+            consume(given)
 
 
-@given(st.lists(st.lists(st.text(max_size=3) | st.sampled_from(["\x06", "\udc80", "é", 1, b"a"]), min_size=1)))
-def test_keys_round_trip(chunks: list[list[Any]]) -> None:
-    """Joined keys are split at a separator byte, so a key that contains it must not become two."""
-    buffer = KeyBuffer()
-    for chunk in chunks:
-        buffer.add(chunk)
-    given = [key for chunk in chunks for key in chunk]
-    column = buffer.take()
-    assert decode_keys(column) == given and list(map(type, decode_keys(column))) == list(map(type, given))
-    assert buffer.bytes == 0 and len(buffer.take()) == 0
-
-
-def test_mixed_values_round_trip_in_order() -> None:
-    """Runs of a constant value are stored alongside other values."""
-    buffer = ValueBuffer(None)
-    buffer.add_same(1, 3)
-    buffer.add([1, 2], ["a", "b"])
-    buffer.add_same(-1, 2)
-    buffer.add_same(1 << 40, 1)
-    assert values_list(buffer.take()) == [1, 1, 1, 1, 2, -1, -1, 1 << 40]
-
-
-def test_list_reused_as_pair_is_rejected() -> None:
+def test_list_reused_as_pair_is_read_at_once_or_rejected() -> None:
     """Otherwise all pairs of a chunk would equal the last one."""
     pair = ["k", 0]
 
@@ -121,6 +99,7 @@ def test_list_reused_as_pair_is_rejected() -> None:
             pair[1] = number
             yield pair
 
+    assert read(given()) == [("k", 0), ("k", 1), ("k", 2)]
     with pytest.raises(RefilledList, match="yield a tuple, or a new list"):
         unzip(list(given()))
     with pytest.raises(RefilledList):

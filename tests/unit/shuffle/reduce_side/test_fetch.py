@@ -17,7 +17,7 @@ from jobrunner.errors import Denied, StorageFailed
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.protocol.worker import BlockOwner, LossKind, MapOutputs
-from jobrunner.shuffle.files.blocks import BlocksRequest, PartitionFile, block_path
+from jobrunner.shuffle.files.blocks import ROWS_VERSION, BlocksRequest, PartitionFile, block_path
 from jobrunner.shuffle.files.runs import BytesRun, FileRun
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
@@ -200,7 +200,9 @@ def test_request_cannot_escape_blocks_directory(tmp_path: Path) -> None:
     with served(blocks_handler(tmp_path)) as address:
         for job, stage in (("../x", "map"), (JOB, "../.."), (JOB, "")):
             connection = http.client.HTTPConnection(address, timeout=5)
-            connection.request("POST", "/blocks", msgspec.msgpack.encode(BlocksRequest(job, stage, 0, [(0, 0, 1)])))
+            connection.request(
+                "POST", "/blocks", msgspec.msgpack.encode(BlocksRequest(job, stage, 0, [(0, 0, 1)], ROWS_VERSION))
+            )
             assert connection.getresponse().status == 400
             connection.close()
 
@@ -261,7 +263,7 @@ def test_stalled_reducer_does_not_block_server(
 ) -> None:
     """A reducer may be suspended mid-transfer; the agent must keep serving and be able to shut down."""
     write_large(tmp_path, 1, 64 << 20)
-    body = msgspec.msgpack.encode(BlocksRequest(JOB, STAGE, 0, [(1, 0, 11)]))
+    body = msgspec.msgpack.encode(BlocksRequest(JOB, STAGE, 0, [(1, 0, 11)], ROWS_VERSION))
     with served(blocks_handler(tmp_path / "blocks-1"), new_loop) as address:
         host, _, port = address.rpartition(":")
         head = f"POST /blocks HTTP/1.1\r\nHost: {address}\r\nContent-Length: {len(body)}\r\n\r\n"

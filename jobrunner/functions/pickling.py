@@ -1,0 +1,144 @@
+"""Pickling of keys and values as rows, which can be reordered freely and then loaded with a single call.
+
+    row     = the opcodes of a protocol 3 pickle, without the final STOP
+    loading = prelude │ MARK │ row │ row ... │ LIST │ STOP
+
+Protocol 3 is the last in which a pickle numbers its memo entries explicitly, so each row can reuse the numbers of the
+row before it. Shared and cyclic references are preserved within a row, and rows never refer to each other. Immutable
+values need no memo, so a whole list of them is pickled with one call and then cut into rows.
+
+Naming a class costs several times as much as pickling one of its instances. Common classes and the job's own classes
+are therefore entered in the memo beforehand, by the prelude. Every process of a job registers the job's classes in the
+same order, which also identifies those that cannot be imported by name, such as a class defined inside a function.
+"""
+
+import copyreg
+import io
+import pickle
+from collections.abc import Sequence
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from functools import cache
+from types import SimpleNamespace
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from jobrunner.functions.reducers import BadValue
+
+_COMMON = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
+_MEMO_MAX = 32  # The memo is copied for each row.
+_UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
+_SEPARATOR = b"\xf7row\x91end\xc0"  # It does not overlap itself, so a value that contains it can only add matches.
+_PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
+
+_shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
+
+
+def register_classes(classes: Sequence[type]) -> None:
+    """Register the classes of the job that this process runs."""
+    _shared[:] = dict.fromkeys([*_COMMON, *classes])
+    _initial_memo.cache_clear()
+    _prelude.cache_clear()
+
+
+def _shared_object(index: int) -> Any:
+    return _shared[index]
+
+
+@cache
+def _initial_memo() -> Any:
+    pickler = pickle.Pickler(io.BytesIO())
+    pickler.memo = {id(shared): (index, shared) for index, shared in enumerate(_shared[:_MEMO_MAX])}
+    return pickler.memo  # Assigning this view to another pickler is faster than assigning a dict.
+
+
+@cache
+def _prelude() -> bytes:
+    """Return the opcodes that fill an unpickler's memo as `_initial_memo` does a pickler's."""
+    count = min(len(_shared), _MEMO_MAX)
+    opcodes = [pickle.GLOBAL, f"{__name__}\n{_shared_object.__name__}\n".encode()]
+    for index in (bytes([number]) for number in range(count)):
+        opcodes += pickle.DUP, pickle.BININT1, index, pickle.TUPLE1, pickle.REDUCE, pickle.BINPUT, index, pickle.POP
+    return b"".join([*opcodes, pickle.POP])
+
+
+class RowPickler:
+    """A converter of values to rows. Its methods raise BadValue for a value that cannot be pickled."""
+
+    def __init__(self) -> None:
+        self._written: list[bytes] = []
+        self._memo = _initial_memo()
+        self._pickler = pickle.Pickler(SimpleNamespace(write=self._written.append), 3, fix_imports=False)
+        self._pickler.dispatch_table = {ZoneInfo: _reduce_zone, **copyreg.dispatch_table}
+
+    def dump(self, value: Any) -> bytes:
+        """Return the row for a value as it is now."""
+        pickler, written = self._pickler, self._written
+        pickler.memo = self._memo
+        try:
+            pickler.dump(value)
+        except _UNPICKLABLE:
+            written.clear()
+            pickler.memo = self._memo
+            pickler.dump(_Nested(value))
+        if len(written) == 1:
+            return written.pop()[:-1]
+        return self._take_written()[:-1]
+
+    def dump_immutable(self, values: Sequence[Any]) -> list[bytes]:
+        """Return a row for each value. References within a value are not preserved, which mutable parts would show."""
+        separated = [_SEPARATOR] * (2 * len(values) + 1)
+        separated[1::2] = values
+        self._pickler.memo, self._pickler.fast = self._memo, True
+        try:
+            self._pickler.dump(tuple(separated))
+            rows = self._take_written().split(_PICKLED_SEPARATOR)[1:-1]
+        except _UNPICKLABLE:
+            self._written.clear()
+            rows = []
+        finally:
+            self._pickler.fast = False
+        return rows if len(rows) == len(values) else list(map(self.dump, values))
+
+    def _take_written(self) -> bytes:
+        data = b"".join(self._written)
+        self._written.clear()
+        return data
+
+
+def load_rows(rows: bytes | memoryview) -> list[Any]:
+    """Return the values of consecutive rows."""
+    values: list[Any] = pickle.loads(b"".join([_prelude(), pickle.MARK, rows, pickle.LIST, pickle.STOP]))
+    return values
+
+
+def _reduce_zone(zone: ZoneInfo) -> Any:
+    """Refer to the class, which is in the memo, instead of to one of its methods."""
+    return (ZoneInfo, (zone.key,)) if zone.key else zone.__reduce__()
+
+
+class _Nested:
+    """A pickle inside a row, for a value that needs the latest protocol or a class that is not in the memo."""
+
+    def __init__(self, value: Any) -> None:
+        self._file = io.BytesIO()
+        try:
+            _NumberingPickler(self._file, 5).dump(value)
+        except _UNPICKLABLE as error:
+            raise BadValue(f"value {_shown(value)} cannot be pickled: {error}") from error
+
+    def __reduce__(self) -> Any:
+        return pickle.loads, (self._file.getvalue(),)
+
+
+def _shown(value: Any) -> str:
+    try:
+        return f"{value!r:.200} of type {type(value).__name__}"
+    except RecursionError:
+        return f"of type {type(value).__name__}"
+
+
+class _NumberingPickler(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        is_shared = isinstance(value, type) and value in _shared
+        return (_shared_object, (_shared.index(value),)) if is_shared else NotImplemented
