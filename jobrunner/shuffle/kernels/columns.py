@@ -14,10 +14,10 @@ This module also decodes rows to plain columns, and builds and splits composite 
 from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from types import NoneType
 from typing import Any
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -49,8 +49,7 @@ def make_rows(keys: Any, values: Any, originals: Any = None) -> Any:
     return pa.RecordBatch.from_arrays([keys, values, originals], names=["key", "value", "original"])
 
 
-@dataclass(frozen=True, slots=True)
-class KeyColumns:
+class KeyColumns(msgspec.Struct, frozen=True):
     """The `key` and `original` columns of some rows."""
 
     encoded: Any
