@@ -3,12 +3,14 @@
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 # Tests in these directories share one cluster.
 _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
+_SIMULATION = Path(__file__).parent / "simulation"
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 
 
@@ -16,17 +18,25 @@ def pytest_configure() -> None:
     """Normalize the state that processes started by tests inherit.
 
     Shell background jobs ignore SIGINT. If bytecode caching is disabled, as in many containers, each of thousands of
-    daemons would recompile jobrunner, at half a second of CPU time each.
+    daemons would recompile jobrunner, at half a second of CPU time each. Each would also spend a tenth of a second on
+    the system's CA bundle, which aiohttp loads twice on import. OpenSSL still finds certificates in its CA directory.
     """
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ["SSL_CERT_FILE"] = os.devnull
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures."""
+    """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures.
+
+    The simulations never wait, so they go first and use one process, while the others run tests that often do.
+    """
+    items.sort(key=lambda item: _SIMULATION not in item.path.parents)
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
+        if _SIMULATION in item.path.parents:
+            group = _SIMULATION
         item.add_marker(pytest.mark.xdist_group(str(group)))
 
 

@@ -36,6 +36,10 @@ jobs:
       - if: github.event_name == 'schedule'
         run: pip install uv && uv lock --upgrade
       - run: .ci/run
+      - if: github.event_name == 'schedule'
+        run: |
+          micromamba create -q -y -p /tmp/seaweedfs -c conda-forge seaweedfs=4.18
+          PATH=$PATH:/tmp/seaweedfs/bin .venv-test/bin/pytest -n 3 tests -m extended
 
   quick:
     name: Quick tests (${{ matrix.os }}, Python ${{ matrix.python }})

@@ -5,8 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.simulation.cluster.test_seeds import FIRST
-
+FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 ROOT = Path(__file__).parents[2]
 RUNS = [f"raft:{seed}" for seed in range(FIRST, FIRST + 12)] + [f"control:{seed}" for seed in range(FIRST, FIRST + 4)]
 

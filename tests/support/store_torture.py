@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from jobrunner.api.handle import JobHandle
 from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.storage.capabilities import open_store
@@ -32,7 +30,6 @@ KILLED = [
      "commit.publish.reported"],
     ["commit.replace.moved"],
 ]  # fmt: skip
-torture = [pytest.mark.torture, pytest.mark.skipif(not os.environ.get("JOBRUNNER_TORTURE"), reason="JOBRUNNER_TORTURE")]
 
 
 @dataclass

@@ -1,6 +1,6 @@
 """Static checks of the README and docs: links resolve, and commands have the options and files shown.
 
-The commands and Python code in the pages are executed by tests/integration/e2e/test_first_docs.py and test_pages.py,
+The commands and Python code in the pages are executed by tests/integration/e2e/test_first_docs.py and test_docs.py,
 tests/integration/stores and tests/integration/ray.
 """
 

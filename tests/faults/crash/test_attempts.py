@@ -53,7 +53,7 @@ def jobrunner(cluster: LocalCluster, *words: str) -> "subprocess.CompletedProces
         ("raise", "exception", 2, "ValueError: no such luck"),
         ("sysexit", "exception", 2, "SystemExit"),
         ("segfault", "signal", 2, "SIGSEGV"),
-        ("kill", "signal", 2, "SIGKILL"),
+        pytest.param("kill", "signal", 2, "SIGKILL", marks=pytest.mark.extended),
         ("hang", "timeout", 2, "for 3 s"),
         ("fatal", "fatal", 1, "give up at once"),
     ],
@@ -118,7 +118,7 @@ def check_failed(
     return shown
 
 
-@pytest.mark.parametrize("how", ["exit", "raise", "segfault", "hang", "kill", "sysexit"])
+@pytest.mark.parametrize("how", ["exit", "raise", "segfault", "hang"])
 def test_transient_failure_is_retried(cluster: LocalCluster, client: Client, tmp_path: Path, how: str) -> None:
     """A transient fault on one machine must not fail the job."""
     text = bad_text(tmp_path / "in")

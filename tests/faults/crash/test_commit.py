@@ -20,7 +20,9 @@ from tests.support.crash_jobs import slow_reduce, wordcount
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 COMMITTING = [name for name in NAMES if name.startswith("commit.") and name not in RETRACTING]
-IN_AGENT = "commit.sealed"  # The other failpoints are in child processes.
+# The process kills show that every step can be resumed. These suffice to show that another worker takes over.
+WORKER_KILLS = ["commit.setup.after", "commit.attempt.synced", "commit.sealed", "commit.record.after",
+                "commit.replace.moved", "commit.publish.after", "commit.cleanup.trash"]  # fmt: skip
 ZOMBIES = ["commit.setup.before", "commit.attempt.synced", "commit.record.temp", "commit.move.one",
            "commit.replace.moved", "commit.publish.before", "commit.cleanup.trash"]  # fmt: skip
 
@@ -84,7 +86,9 @@ def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -
     check_output(field.cluster, status, field.text)
 
 
-@pytest.mark.parametrize("point", COMMITTING)
+@pytest.mark.parametrize(
+    "point", [name if name in WORKER_KILLS else pytest.param(name, marks=pytest.mark.extended) for name in COMMITTING]
+)
 def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) -> None:
     """Unlike a process kill, this leaves no agent to report the failure."""
     handle = field.submit_armed(point, "pause")

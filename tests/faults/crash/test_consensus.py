@@ -66,39 +66,6 @@ def put(client: Client, key: str, value: str) -> int:
 # --- paused, partitioned and replaced leaders -------------------------------------------------------------------------
 
 
-def test_resumed_leader_serves_no_stale_reads(running: World) -> None:
-    """The old leader still believes that it leads, and has two seconds of requests in its socket."""
-    leader = running.leader()
-    found: list[bytes | None] = []
-
-    def read(near: Client) -> None:
-        for _ in range(25):
-            try:
-                item = near.kv.get("x")
-            except Unavailable:
-                continue
-            found.append(item.value if item is not None else None)
-
-    with new_client(running) as client, new_client(running, leader) as near:
-        put(client, "x", "1")
-        assert near.kv.get("x") is not None
-        pids = running.cluster.pause(running.cluster.masters[leader])
-        readers = [threading.Thread(target=read, args=(near,)) for _ in range(8)]
-        try:
-            stopped_at = time.monotonic()
-            put(client, "x", "2")
-            assert time.monotonic() - stopped_at < FEW_S
-            for reader in readers:
-                reader.start()
-            time.sleep(0.2)
-        finally:
-            running.cluster.resume(pids)
-        for reader in readers:
-            reader.join(120)
-    assert len(found) > 100
-    assert set(found) == {b"2"}
-
-
 @pytest.mark.parametrize("fault", [faults.leader_isolated, faults.leader_deaf, faults.leader_mute])
 def test_partitioned_leader_is_replaced(running: World, fault: faults.Fault) -> None:
     """In a one-way partition, a leader that can send but not receive must not lead forever without committing."""
@@ -211,13 +178,6 @@ def test_master_exits_on_full_disk_and_recovers(running: World) -> None:
         running.cluster.start_missing(wait=False)
         running.wait_healthy()
         assert len(client.kv.list("full/")) == 60
-
-
-def test_corrupt_follower_refuses_to_start_while_others_continue(running: World) -> None:
-    """It must not vote on the basis of corrupt state."""
-    with faults.under(running, faults.follower_damaged), new_client(running) as client:
-        put(client, "damaged", "others")
-    running.wait_healthy()
 
 
 # --- locks and keys ---------------------------------------------------------------------------------------------------

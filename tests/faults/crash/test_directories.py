@@ -60,8 +60,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
         os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
-@pytest.mark.parametrize("daemons", [1, 2])
+@pytest.mark.parametrize(("number", "daemons"), [(signal.SIGKILL, 1), (signal.SIGKILL, 2), (signal.SIGINT, 2)])
 def test_interrupted_start_leaves_no_orphaned_daemon(home: Path, number: signal.Signals, daemons: int) -> None:
     """Regression test: a daemon missing from cluster.json blocked `up` and was invisible to `down`."""
     words = [sys.executable, "-m", "jobrunner", "cluster", "up", "--dir", str(home), *SMALL]

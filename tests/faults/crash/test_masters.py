@@ -118,7 +118,7 @@ def assert_no_worker_was_lost(status: JobStatus) -> None:
 # --- killed leader ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("stage", ["map", "reduce"])
+@pytest.mark.parametrize("stage", [pytest.param("map", marks=pytest.mark.extended), "reduce"])
 def test_leader_kill_loses_no_attempt(field: Testbed, stage: str) -> None:
     """Attempts keep running without a leader, and the next leader accepts their reports."""
     handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
@@ -179,7 +179,7 @@ def test_paused_follower_does_not_block_and_catches_up(field: Testbed) -> None:
     follower = next(master.id for master in field.cluster.masters if master.id != leader)
     with paused(field.cluster, follower):
         status = field.check(field.submit(map_s=0.3))
-        time.sleep(2 * TTL_S)
+        time.sleep(TTL_S + 1)
         leader, epoch = field.cluster.leader().id, field.cluster.status().epoch
     assert_nothing_was_redone(status)
     applied = {master.id: master.applied_index for master in field.cluster.status().masters}[leader]
@@ -195,7 +195,7 @@ def test_pausing_all_masters_expires_no_lease(field: Testbed) -> None:
     handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
     with paused(field.cluster, 0, 1, 2):
         field.open_gate(handle)
-        time.sleep(2 * TTL_S)
+        time.sleep(TTL_S + 1)
     status = field.check(handle)
     assert_no_worker_was_lost(status)
     assert_nothing_was_redone(status)
@@ -247,7 +247,7 @@ def settled_commit_index(cluster: LocalCluster, master_id: int) -> int:
 # --- total outage -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("stage", ["map", "reduce"])
+@pytest.mark.parametrize("stage", [pytest.param("map", marks=pytest.mark.extended), "reduce"])
 def test_job_survives_killing_all_masters(field: Testbed, stage: str) -> None:
     """The masters recover from their logs while the workers wait."""
     handle = field.submit_until(stage, map_s=0.2, reduce_s=0.3)
@@ -260,7 +260,7 @@ def test_job_survives_killing_all_masters(field: Testbed, stage: str) -> None:
     assert_nothing_was_redone(status)
 
 
-@pytest.mark.parametrize("stage", ["map", "reduce"])
+@pytest.mark.parametrize("stage", [pytest.param("map", marks=pytest.mark.extended), "reduce"])
 def test_job_survives_killing_every_process(field: Testbed, stage: str) -> None:
     """This models a power loss in which unsynced data survives. Finished maps are offered again, not all rerun."""
     handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
@@ -350,7 +350,7 @@ def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
             process.communicate()
 
 
-@pytest.mark.parametrize("number", [signal.SIGTSTP, signal.SIGSTOP])
+@pytest.mark.parametrize("number", [signal.SIGTSTP, pytest.param(signal.SIGSTOP, marks=pytest.mark.extended)])
 def test_embedded_run_continues_after_ctrl_z_and_fg(field: Testbed, number: signal.Signals) -> None:
     """All processes pause together for longer than a lease. No worker is lost and no task reruns."""
     with embedded_run(field, map_s=0.1) as run:

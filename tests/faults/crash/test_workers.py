@@ -163,7 +163,7 @@ def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
 # --- paused and resumed -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("slots_first", [False, True])
+@pytest.mark.parametrize("slots_first", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_zombie_worker_does_not_modify_replaced_output(
     cluster: LocalCluster, tmp_path: Path, slots_first: bool
 ) -> None:

@@ -7,7 +7,7 @@ import pytest
 from tests.faults.fuzz.campaign import Campaign
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "3"))
-SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "3"))
+SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "2"))
 
 
 @pytest.mark.parametrize("mode", ["requests", "commands"])

@@ -21,7 +21,9 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Literal
 
@@ -36,6 +38,7 @@ MASTER_PORT, WORKER_PORT = 7100, 7200
 SETTINGS = {"worker.slots": 1, "session.ttl_ms": 4000, "session.beat_ms": 400, "attempt.speculation_percent": 0}
 INSTALL = "sudo python3 -m venv /opt/jobrunner && sudo /opt/jobrunner/bin/pip install --quiet '.[tls]'"
 _LOG_CHARS = 6_000
+_QUERY_PAUSE_S = 0.1  # Tests poll, and each query makes a TLS handshake.
 _STAND_INS = {
     "sudo": 'exec "$@"',
     "useradd": 'for name; do :; done; echo "$name:x:0:0::/:/bin/sh" >> /etc/passwd',
@@ -132,6 +135,7 @@ class Deployment:
         self._directory = directory
         self._switch: Switch | None = None
         self.hosts: dict[str, Machine] = {}
+        self._processes = ExitStack()
 
     def start(
         self,
@@ -158,6 +162,8 @@ class Deployment:
             self.hosts[name] = Machine(self._switch, name, mounted=name not in set(unmounted))
             self._install(self.hosts[name])
         self.client = self.hosts["client"]
+        argv, pipe = ["/opt/jobrunner/bin/python", "-m", "tests.faults.hosts.commands"], subprocess.PIPE
+        self._commands = self._processes.enter_context(self.client.popen(argv, stdin=pipe, stdout=pipe))
         script = page_block("On your own machine")
         if masters == "a":
             script = re.sub(r" --address [bc]:\d+", "", script)
@@ -197,13 +203,23 @@ class Deployment:
         """Submit a job, and return its id."""
         return self.jobrunner("submit", *arguments).stdout.strip()
 
+    def _query(self, *arguments: str) -> tuple[int, str, str]:
+        """Run a command in the client's resident process. Return its exit status, stdout and stderr."""
+        time.sleep(_QUERY_PAUSE_S)
+        assert self._commands.stdout is not None
+        print(json.dumps([*arguments, "--dir", "/etc/jobrunner"]), file=self._commands.stdin, flush=True)
+        status, stdout, stderr = json.loads(self._commands.stdout.readline())
+        return status, stdout, stderr
+
     def status(self, job: str | None = None) -> Any:
         """Return the JSON status of a job, or of the cluster."""
-        return json.loads(self.jobrunner(*(("status", job) if job else ("cluster", "status")), "--json").stdout)
+        status, stdout, stderr = self._query(*(("status", job) if job else ("cluster", "status")), "--json")
+        assert status == 0, stdout + stderr
+        return json.loads(stdout)
 
     def wait(self, job: str, timeout_s: float = 150) -> Any:
         """Wait until a job reaches any final state or the timeout expires. Return its status."""
-        self.jobrunner("wait", job, "--timeout", str(timeout_s), check=False)
+        self._query("wait", job, "--timeout", str(timeout_s))
         return self.status(job)
 
     def leader(self) -> Machine:
@@ -213,8 +229,8 @@ class Deployment:
         """Wait until exactly the workers on these hosts are live."""
 
         def are_live() -> bool:
-            answer = self.jobrunner("cluster", "status", "--json", check=False)
-            workers = json.loads(answer.stdout)["workers"] if answer.returncode == 0 else []
+            status, stdout, _ = self._query("cluster", "status", "--json")
+            workers = json.loads(stdout)["workers"] if status == 0 else []
             return sorted(worker["host"] for worker in workers if worker["state"] == "live") == sorted(names)
 
         wait_until(are_live, timeout_s=150, what=f"live workers on {names!r}")
@@ -227,6 +243,7 @@ class Deployment:
     def close(self) -> None:
         for host in self.hosts.values():
             host.power_off()
+        self._processes.close()
         if self._switch is not None:
             self._switch.close()
 

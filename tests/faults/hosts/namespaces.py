@@ -106,7 +106,8 @@ class Host:
         assert self._init is not None, f"{self.name} is off"
         pid = self._init.pid
         enter = _enter(pid, "--net", "--mount", "--uts", f"--pid=/proc/{pid}/ns/pid_for_children")
-        environ = {"PATH": PATH, "HOME": "/tmp/home", "USER": "root", "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT), **env}
+        environ = {"PATH": PATH, "HOME": "/tmp/home", "USER": "root", "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
+        environ |= {"SSL_CERT_FILE": os.devnull, **env}  # See tests/conftest.py.
         return subprocess.Popen([*enter, "env", "--chdir=/tmp/home", *argv], env=environ, text=True, **options)
 
     def run(

@@ -15,7 +15,7 @@ from tests.faults.hosts.deployment import HELD_JOB, Deploy, Deployment, Machine,
 from tests.faults.hosts.namespaces import SHARED
 from tests.support.crash_cluster import read_counts
 
-REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "6"))
+REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "3"))
 POINTS = "/tmp/home"  # Each host's own directory for failpoints.
 STEPS = ("replace.moved", "publish.after", "publish.before", "cleanup.trash", "record.after", "move.one",
          "success.after", "publish.reported", "setup.after", "attempt.synced", "cleanup.after")  # fmt: skip

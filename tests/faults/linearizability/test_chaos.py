@@ -1,4 +1,4 @@
-"""A one-minute chaos test with real masters, workers and clients under seeded random faults.
+"""A chaos test with real masters, workers and clients under seeded random faults.
 
     JOBRUNNER_SEED=7 JOBRUNNER_CHAOS_SECONDS=3600 pytest tests/faults/linearizability/test_chaos.py -s
 
@@ -17,11 +17,11 @@ from tests.faults.linearizability.faults import FAULTS, chaos
 from tests.faults.linearizability.world import world
 from tests.support.crash_cluster import make_text
 
-SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "60"))
+SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "1"))  # Rounded up to whole rounds of all faults, 45 s each.
 SEED = os.environ.get("JOBRUNNER_SEED") or str(random.SystemRandom().randrange(1_000_000))
 
 
-@pytest.mark.timeout(SECONDS * 2 + 240)
+@pytest.mark.timeout(SECONDS * 2 + 360)
 def test_guarantees_hold_under_chaos(tmp_path: Path) -> None:
     """Combines the faults that other tests cover individually."""
     again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest {Path(__file__).name}"

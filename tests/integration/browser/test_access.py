@@ -31,19 +31,21 @@ def jobs(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> dic
 
 
 VIEWS = ["", "?job={failed}", "?job={done}", "?job={failed}&attempt=map/1/1", "?view=cluster", "?view=locks"]
+# The dark theme changes only the colors, most of which appear on the page of a failed job.
+DARK_VIEWS = [
+    pytest.param(query, "dark", marks=() if query == "?job={failed}" else pytest.mark.extended) for query in VIEWS
+]
 
 
-@pytest.mark.parametrize("query", VIEWS)
-def test_view_has_no_axe_violations(jobs: dict[str, str], visit: Visit, query: str) -> None:
+@pytest.mark.parametrize(("query", "theme"), [*((query, "light") for query in VIEWS), *DARK_VIEWS])
+def test_view_has_no_axe_violations(jobs: dict[str, str], visit: Visit, query: str, theme: str) -> None:
     """axe checks contrast, control labels, headings and tables against WCAG."""
-    page = visit().open(query.format(**jobs))
+    page = visit(color_scheme=theme).open(query.format(**jobs))
     expect(page.get_by_role("heading").first).to_be_attached()
     if "job=" in query:
         expect(page.locator("job-timeline canvas, log-text pre").first).to_be_visible()
-    for theme, options in (("light", {}), ("dark", {"runOnly": ["color-contrast"]})):
-        page.emulate_media(color_scheme=theme)
-        found = Axe().run(page, options=options)
-        assert found.violations_count == 0, found.generate_report()
+    found = Axe().run(page, options={"runOnly": ["color-contrast"]} if theme == "dark" else {})
+    assert found.violations_count == 0, found.generate_report()
 
 
 def test_tabs_share_one_event_stream(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:

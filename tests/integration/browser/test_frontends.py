@@ -22,6 +22,14 @@ JOBRUNNER = Path(sys.executable).with_name("jobrunner")
 STATUS = "path => fetch(path, {credentials: 'include'}).then(answer => answer.status, () => 'hidden')"
 
 
+@pytest.fixture(autouse=True)
+def close_pages(browser: Browser) -> Iterator[None]:
+    """A page that stays open keeps polling the cluster, and renders the jobs of all later tests."""
+    yield
+    for context in browser.contexts:
+        context.close()
+
+
 def address_of_ui(directory: Path, *options: str) -> str:
     command = [JOBRUNNER, "ui", "--no-browser", "--dir", directory, *options]
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.strip()

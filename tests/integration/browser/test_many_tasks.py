@@ -11,26 +11,29 @@ from jobrunner.testing.local import wait_until
 from tests.integration.browser.conftest import Visit
 from tests.integration.browser.jobs import EMPTY
 
-TASKS = 10_000
+
+@pytest.fixture(scope="module", params=[2_000, pytest.param(10_000, marks=pytest.mark.extended)])
+def tasks(request: pytest.FixtureRequest) -> int:
+    return int(request.param)
 
 
 @pytest.fixture(scope="module")
-def job(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Return a 10,000-task job that has just started."""
+def job(cluster: LocalCluster, tasks: int, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Return a job with many tasks that has just started."""
     home = tmp_path_factory.mktemp("many")
-    (home / "lines").write_bytes(b"x\n" * TASKS)
+    (home / "lines").write_bytes(b"x\n" * tasks)
     with Client.from_dir(cluster.directory, settings={"input.split_bytes": 2}) as client:
         return client.submit(EMPTY, input=home / "lines", output=home / "out", reducers=1, name="many").id
 
 
-def test_watching_ten_thousand_running_tasks_keeps_leader(cluster: LocalCluster, job: str, visit: Visit) -> None:
+def test_watching_thousands_of_tasks_keeps_leader(cluster: LocalCluster, job: str, tasks: int, visit: Visit) -> None:
     """Followers start an election after half a second without a heartbeat."""
     epoch = cluster.status().epoch
     pages = [visit(master=number).open(f"?job={job}") for number in range(3)]
     for page in pages:
         expect(page.locator(".now")).to_contain_text("committed")
         expect(page.locator("job-timeline canvas").first).to_be_visible()
-        expect(page.locator(".stages")).to_contain_text("10,000 of 10,000")
+        expect(page.locator(".stages")).to_contain_text(f"{tasks:,} of {tasks:,}")
     assert cluster.status().epoch == epoch
 
 

@@ -9,8 +9,6 @@ from jobrunner import JobHandle, TaskError, open_output
 from jobrunner.testing import LocalCluster
 from tests.support.generated_jobs import COUNTERS, POISON, Case, Outcome
 
-SEEDS = range(1000, 1030)
-
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
@@ -36,8 +34,9 @@ def outcome_of(handle: JobHandle) -> Outcome:
     return list(output), {name: count for name, count in output.counters.items() if name in COUNTERS}
 
 
-def test_cluster_run_inline_and_reference_agree(cluster: LocalCluster, tmp_path: Path) -> None:
-    cases = {seed: Case.draw(seed) for seed in SEEDS}
+@pytest.mark.parametrize("seeds", [range(1022, 1037), pytest.param(range(1037, 1100), marks=pytest.mark.extended)])
+def test_cluster_run_inline_and_reference_agree(cluster: LocalCluster, tmp_path: Path, seeds: range) -> None:
+    cases = {seed: Case.draw(seed) for seed in seeds}
     handles = {seed: submit(cluster, case, tmp_path / str(seed)) for seed, case in cases.items()}
     for seed, case in cases.items():
         assert outcome_of(handles[seed]) == case.inline() == case.reference(), f"seed {seed}: {case}"

@@ -128,11 +128,12 @@ def wait_healthy(client: Client) -> list[MasterInfo]:
     ("three", "order"),
     [
         (Machines, "blank first"),
-        (Machines, "old first"),
-        (Machines, "both at once"),
-        (Pods, "blank first"),
-        (Restored, "blank first"),
+        (Pods, "old first"),
         (Restored, "both at once"),
+        pytest.param(Machines, "old first", marks=pytest.mark.extended),
+        pytest.param(Machines, "both at once", marks=pytest.mark.extended),
+        pytest.param(Pods, "blank first", marks=pytest.mark.extended),
+        pytest.param(Restored, "blank first", marks=pytest.mark.extended),
     ],
     indirect=["three"],
 )

@@ -1,4 +1,4 @@
-"""The commands in conf/*.service and conf/kubernetes.yaml, run verbatim in separate directories."""
+"""The commands in conf/kubernetes.yaml, run verbatim in separate directories. tests/faults/hosts runs the units."""
 
 import os
 import signal
@@ -16,7 +16,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import make_text, read_counts
-from tests.support.service_units import CONF, ROOT, daemon, exec_start, machines, start_pod
+from tests.support.service_units import CONF, ROOT, machines, start_pod
 
 WORDCOUNT = ROOT / "examples" / "wordcount.py"
 
@@ -56,21 +56,6 @@ def probe(path: str, address: str) -> bool:
             return bool(answer.status == 200)
     except OSError:
         return False
-
-
-def test_systemd_units_run_cluster(tmp_path: Path) -> None:
-    """Otherwise a removed option would be discovered only in production."""
-    with machines(tmp_path, []) as files:
-        daemons = []
-        for name in ("0", "1", "2", "w"):
-            machine = tmp_path / f"machine-{name}"
-            subprocess.run(["cp", "-r", str(files), str(machine)], check=True)
-            if name == "w":
-                argv = exec_start("jobrunner-worker.service", machine, JOBRUNNER_WORKER="0", JOBRUNNER_HOST="127.0.0.1")
-            else:
-                argv = exec_start("jobrunner-master@.service", machine, instance=name)
-            daemons.append(daemon(tmp_path, name, argv, {}))
-        check_runs(tmp_path, files, daemons)
 
 
 def test_kubernetes_manifest_commands_run_cluster(tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
-"""Integration with Ray's own autoscaler. This takes half a minute, so it runs only with JOBRUNNER_TORTURE=1."""
+"""Integration with Ray's own autoscaler."""
 
-import os
 from pathlib import Path
 
 import pytest
@@ -9,10 +8,7 @@ from jobrunner.testing.local import wait_until
 from tests.integration.ray.autoscaled import AutoscaledRay
 from tests.integration.ray.nodes import RayCluster
 
-pytestmark = [
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(not os.environ.get("JOBRUNNER_TORTURE"), reason="JOBRUNNER_TORTURE"),
-]
+pytestmark = pytest.mark.extended
 
 
 def test_ray_autoscaler_adds_nodes_for_queue_and_removes_idle_ones(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(400)
 @pytest.fixture(scope="module")
 def running(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> RayCluster:
     home = tmp_path_factory.mktemp("losses")
-    settings: dict[str, object] = {"ray.bind": "node", "ray.scale_ms": 200, "ray.leave_ms": 24_000}
+    settings: dict[str, object] = {"ray.bind": "node", "ray.scale_ms": 200, "ray.leave_ms": 147_000}
     cluster = RayCluster(home, nodes.address, masters=3, workers=2, settings=settings)
     found = cluster.up()
     assert "warning" not in found.stderr
@@ -117,7 +117,7 @@ def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: No
     master = next(one["name"][-1] for one in cluster.status()["ray"]["actors"]
                   if "-master-" in one["name"] and one["node"] == node)  # fmt: skip
     cluster.run("masters", "transfer", master)
-    nodes.drain(node, seconds=30)  # Ray kills it at this deadline, long after the steps below finish.
+    nodes.drain(node, seconds=150)  # Ray kills it at this deadline, long after the steps below finish.
     wait_until(lambda: cluster.info().leader not in (int(master), None), timeout_s=30, what="a leader that stays")
     assert node in cluster.status()["ray"]["draining_nodes"]
     run.wait_at("map", 3)  # The interrupted attempt restarts on another worker while the node is still alive.

@@ -16,14 +16,14 @@ from jobrunner.errors import SpecError
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import process_state, worker_of
-from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on, torture
+from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on
 from tests.support.stores.gcs_server import gcs_endpoint
 
 # One job crashes at each kind of step, and its publisher three times (the task limit). Other cases are optional.
 STRUCK = [
     ["commit.setup.after", "commit.attempt.synced", "commit.record.after", "commit.publish.before",
      "commit.publish.after", "commit.cleanup.trash"],
-    *(pytest.param(points, marks=torture) for points in KILLED[:3]),
+    *(pytest.param(points, marks=pytest.mark.extended) for points in KILLED[:3]),
 ]  # fmt: skip
 
 

@@ -1,7 +1,6 @@
 """Word count on a real S3 server, with a crash injected at each commit step.
 
 A poller reads the output throughout and checks that it is either absent or one job's complete output.
-JOBRUNNER_TORTURE=1 adds cases that rarely find anything the others miss.
 """
 
 from collections.abc import Iterator
@@ -15,15 +14,16 @@ from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
 from tests.support.crash_jobs import wordcount
-from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on, torture
+from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on
 from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.servers import StoreServer
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 ZOMBIES = [
     "commit.setup.before", "commit.publish.before",
-    *(pytest.param(name, marks=torture) for name in ("commit.attempt.synced", "commit.record.temp", "commit.move.one",
-                                                     "commit.replace.moved", "commit.cleanup.trash")),
+    *(pytest.param(name, marks=pytest.mark.extended)
+      for name in ("commit.attempt.synced", "commit.record.temp", "commit.move.one", "commit.replace.moved",
+                   "commit.cleanup.trash")),
 ]  # fmt: skip
 
 

@@ -17,6 +17,7 @@ from tests.simulation.cluster.world import ControlWorld
 
 SEEDS = 30
 ALL = {**MUTANTS, **LOCK_MUTANTS}
+DISTINCT_RUNS = {(id(mutant.profile), mutant.first): mutant for mutant in ALL.values()}.values()
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +27,7 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.parametrize("mutant", ALL.values(), ids=ALL.keys())
+@pytest.mark.parametrize("mutant", DISTINCT_RUNS, ids=lambda mutant: mutant.apply.__name__)
 def test_unmutated_system_passes_detecting_seed(mutant: Mutant) -> None:
     """Otherwise detecting the mutant would prove nothing."""
     assert finding(mutant.first, mutant.profile) is None
