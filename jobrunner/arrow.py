@@ -6,7 +6,9 @@ that is not forked would pay for importing them.
 """
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from functools import cache, lru_cache
+from itertools import repeat
 from typing import Any, cast
 
 import numpy as np
@@ -21,6 +23,8 @@ NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
 _TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
 
 
@@ -63,12 +67,37 @@ def python_values(column: Any) -> list[Any]:
     """
     kind = in_microseconds(column.type)
     try:
-        values: list[Any] = (column if kind == column.type else column.cast(kind)).to_pylist()
+        exact = column if kind == column.type else column.cast(kind)
+        values: list[Any] = _moments(exact) or exact.to_pylist()
         return values
     except UnicodeDecodeError:
-        return list(map(_with_surrogates, column if kind == column.type else column.cast(kind)))
+        return list(map(_with_surrogates, exact))
     except (pa.ArrowInvalid, OverflowError, ValueError) as error:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
+
+
+def _moments(column: Any) -> list[Any] | None:
+    """Convert dates or timestamps as `to_pylist` does, which is 20 times slower. Return None to leave them to it."""
+    kind = column.type
+    is_date = pa.types.is_date32(kind)
+    if not (is_date or pa.types.is_timestamp(kind)) or column.null_count == len(column):
+        return None
+    present = column.drop_null() if column.null_count else column
+    numbers = numbers_of(present.cast(pa.int32() if is_date else pa.int64()))
+    unit = "D" if is_date else kind.unit
+    first, end = np.array([_FIRST_DAY, _END_DAY], f"M8[{unit}]").view(np.int64)
+    if numbers.min() < first or numbers.max() >= end:  # numpy would return integers.
+        return None
+    values: list[Any]
+    if is_date or not kind.tz:
+        values = numbers.astype(f"M8[{unit}]").tolist()
+    else:
+        in_utc = map(_EPOCH.__add__, numbers.astype(f"m8[{unit}]").tolist())
+        values = list(map(datetime.astimezone, in_utc, repeat(present[0].as_py().tzinfo)))
+    if column.null_count:
+        rest = iter(values)
+        return [next(rest) if is_valid else None for is_valid in numbers_of(column.is_valid()).tolist()]
+    return values
 
 
 def from_numpy(value: Any) -> Any:

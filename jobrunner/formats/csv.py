@@ -28,6 +28,7 @@ from jobrunner.formats.inputs import (
     ByteRange,
     ReadContext,
     RecordReader,
+    dicts_of,
     sample_of,
 )
 from jobrunner.formats.lazy import arrow, np, pa, pa_csv, pc, value_types
@@ -270,19 +271,23 @@ class _CsvReaderBase(LineReader):
             "strict": True,
         }
 
-    def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
-        """Parse text into rows with one field per column. Raises BadInput."""
+    def _fields(self, text: str) -> Sequence[Sequence[str | None]]:
+        """Parse text into the fields of each column, or into nothing if it has no rows. Raises BadInput."""
         shape, width, progress = self.shape, len(self._columns()), self._progress
         progress.skipped = 0
         if self._has_torn_row and not self._lines_are_rows():
             raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
-        if (shape.quote and shape.quote in text) or (shape.escape and shape.escape in text):
-            rows = self._split_quoted(text)
-        else:
-            if "\r" in text:
-                text = text.replace("\r\n", "\n").replace("\r", "\n")
-            delimiter = shape.delimiter
-            rows = [line.split(delimiter) if line else [] for line in text.removesuffix("\n").split("\n") if text]
+        is_quoted = (shape.quote and shape.quote in text) or (shape.escape and shape.escape in text)
+        if is_quoted or (columns := _split_columns(text, shape.delimiter, width)) is None:
+            return list(zip(*self._rows(text), strict=True))
+        if progress.is_header_due:
+            progress.skipped, progress.is_header_due = 1, False
+            return [column[1:] for column in columns] if len(columns[0]) > 1 else []
+        return columns
+
+    def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
+        """Parse text into rows with one field per column. Raises BadInput."""
+        rows, width, progress = self._split_rows(text), len(self._columns()), self._progress
         if progress.is_header_due and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
             progress.skipped, progress.is_header_due = header + 1 if width == 1 else 1, False
@@ -300,7 +305,7 @@ class _CsvReaderBase(LineReader):
         help = f"; {_CUT}" if self._started else ""
         raise self._bad_row(number, f"{len(row)} fields, expected {width}{help}")
 
-    def _split_quoted(self, text: str) -> list[list[str]]:
+    def _split_rows(self, text: str) -> list[list[str]]:
         """Parse rows with `csv`, returning [] for a blank line. Sets `rest` if the last row is incomplete."""
         try:
             return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
@@ -397,13 +402,12 @@ class CsvReader(_CsvReaderBase):
     """A reader of lists of dicts. Values are strings, or numbers for the columns in `shape.types`."""
 
     def _decode(self, data: bytes) -> list[Any]:
-        rows, names = self._rows(self._decode_text(data)), self._columns()
-        typed = [name for name in self.shape.types if name in names]
-        if typed and rows:
-            columns = dict(zip(names, zip(*rows, strict=True), strict=True))
-            columns |= {name: self._typed_or_bad(arrow.text_column(columns[name]), name).to_pylist() for name in typed}
-            rows = list(zip(*columns.values(), strict=True))
-        return [dict(zip(names, row, strict=True)) for row in rows]
+        columns, names = list(self._fields(self._decode_text(data))), self._columns()
+        for name in self.shape.types:
+            if columns and name in names:
+                number = names.index(name)
+                columns[number] = self._typed_or_bad(arrow.text_column(columns[number]), name).to_pylist()
+        return dicts_of(names, columns)
 
 
 class CsvBatchReader(_CsvReaderBase, BatchReader):
@@ -413,8 +417,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         data, names = self._valid(data), self._columns()
         columns = self._by_arrow(data, names)
         if columns is None:
-            rows = self._rows(data.decode("utf-8", "surrogatepass"))
-            columns = list(map(arrow.text_column, zip(*rows, strict=True)))
+            columns = list(map(arrow.text_column, self._fields(data.decode("utf-8", "surrogatepass"))))
         if columns:
             typed = [
                 self._typed_or_bad(column, name) if name in self.shape.types else column
@@ -451,6 +454,19 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             return None
         progress.skipped, progress.is_header_due = int(progress.is_header_due), False
         return [column.combine_chunks() for column in table.columns]
+
+
+def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | None:
+    """Split unquoted lines into columns. Return None if a line is blank or does not have `width` fields."""
+    if "\r" in text:
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
+    text = text.removesuffix("\n")
+    marked = text.replace("\n", f"{delimiter}\n{delimiter}")  # Each newline becomes a field of its own.
+    newlines = (len(marked) - len(text)) // 2
+    fields, step = marked.split(delimiter), width + 1
+    if width < 2 or len(fields) != step * newlines + width or fields[width::step].count("\n") != newlines:
+        return None
+    return [fields[number::step] for number in range(width)]
 
 
 def _check_typed_columns(files: Sequence[InputFile], shape: Csv, context: ReadContext) -> None:

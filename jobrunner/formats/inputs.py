@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import lru_cache
 from itertools import chain
 from typing import Any, BinaryIO, ClassVar, TypeVar, cast
 
@@ -543,7 +544,20 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
             columns.append(arrow.python_values(column))
         except arrow.NoPythonValue as error:
             raise NoRows(f"column {name}: {error}", is_duplicate=False) from error
-    return [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)]
+    return dicts_of(names, columns)
+
+
+def dicts_of(names: Sequence[str], columns: Sequence[Iterable[Any]]) -> list[dict[str, Any]]:
+    """Return one dict per row, given a column of values for each name."""
+    return _dict_builder(len(names))(zip(*columns, strict=True), *names) if columns else []
+
+
+@lru_cache(maxsize=64)
+def _dict_builder(width: int) -> Callable[..., list[dict[str, Any]]]:
+    """Compile a dict display, which is twice as fast as dict(zip()). The names are arguments, never source code."""
+    keys, values = ("".join(f"{letter}{number}, " for number in range(width)) for letter in "kv")
+    items = ", ".join(f"k{number}: v{number}" for number in range(width))
+    return cast(Callable[..., Any], eval(f"lambda rows, {keys}: [{{{items}}} for {values} in rows]", {}))
 
 
 def _repeated_name(fields: list[Any]) -> str:

@@ -16,7 +16,7 @@ from jobrunner.formats.inputs import (
     ByteRange,
     RecordReader,
 )
-from jobrunner.formats.lazy import pa, value_batches, value_types
+from jobrunner.formats.lazy import np, pa, value_batches, value_types
 from jobrunner.formats.lines import BatchReader, LineFormat, LineReader, check_column_types, split_lines
 from jobrunner.formats.outputs import (
     BadOutput,
@@ -34,7 +34,7 @@ from jobrunner.ids import RecordPosition
 from jobrunner.spec.column_types import ColumnType
 from jobrunner.storage.partition_columns import file_columns
 
-_decode_json = msgspec.json.Decoder().decode
+_decoder = msgspec.json.Decoder()
 _BLANK = " \t\r"  # JSON whitespace, except newline.
 _EXACT = 1 << 53  # A float represents every integer up to this one exactly.
 
@@ -96,9 +96,8 @@ class JsonReader(LineReader):
 
     def _values(self, data: bytes) -> list[Any]:
         if self._text.encoding == "utf-8":
-            blank = _BLANK.encode()
             try:
-                return [_decode_json(line) for line in data.split(b"\n") if line.strip(blank)]
+                return _decode_lines(data)
             except (msgspec.DecodeError, RecursionError):
                 pass
         lines = [line for line in self._lines(data) if line.strip(_BLANK)]
@@ -124,6 +123,23 @@ class JsonReader(LineReader):
         if type(value) in (int, float) and type(value) is not {"float64": float, "int64": int}[kind]:
             raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
+
+
+def _decode_lines(data: bytes) -> list[Any]:
+    """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
+
+    msgspec's `decode_lines` also accepts values that span or share lines. No value contains "}" followed by "{", so
+    none spans a newline between those. If all newlines are such, the number of values shows whether any share a line.
+    """
+    codes = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(codes[:-1] == ord("\n"))
+    lasts = ends - 1 - (codes[ends - 1] == ord("\r"))
+    if data.startswith(b"{") and (codes[lasts] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
+        values = _decoder.decode_lines(data)
+        if len(values) == len(ends) + 1:
+            return values
+    blank = _BLANK.encode()
+    return [_decoder.decode(line) for line in data.split(b"\n") if line.strip(blank)]
 
 
 class JsonBatchReader(JsonReader, BatchReader):

@@ -1,4 +1,4 @@
-"""Line readers for input splits: lists of about a megabyte of lines, or record batches.
+"""Line readers for input splits: lists of lines, or record batches.
 
 A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A line belongs to the byte range in which it
 starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
@@ -38,6 +38,7 @@ from jobrunner.storage.filesystem import read_exactly
 from jobrunner.storage.urls import shown_url
 
 BLOCK_BYTES = 1 << 20
+LIST_BYTES = 1 << 16  # The records made from this much text are still in the CPU cache when they are mapped.
 
 SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
 
@@ -209,10 +210,18 @@ class LineReader(RecordReader):
             held, held_bytes = [block[cut:]], len(block) - cut
             if data:
                 self._check_lines(data)
-                yield data
+                yield from self._divide(data)
             if not block or position - held_bytes >= end:
                 return
             block = b""
+
+    def _divide(self, data: bytes) -> Iterator[bytes]:
+        """Divide a block of complete lines into the parts that are decoded at once."""
+        start = 0
+        while start < len(data):
+            end = data.find(b"\n", start + LIST_BYTES) + 1 or len(data)
+            yield data[start:end]
+            start = end
 
     def _first_line(self, file: BinaryIO, size: int, start: int, end: int) -> tuple[int, bytes]:
         """Return the offset of the first line that starts in [start, end), and the bytes already read from there.
@@ -330,6 +339,9 @@ class BatchReader(LineReader):
 
     def _block_bytes(self) -> int:
         return BATCH_BYTES
+
+    def _divide(self, data: bytes) -> Iterator[bytes]:
+        yield data
 
     def _valid(self, data: bytes) -> bytes:
         """Return complete lines as UTF-8. Preserved undecodable bytes become encoded lone surrogates.

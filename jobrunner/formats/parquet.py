@@ -35,6 +35,7 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.partition_columns import file_columns
 
 BATCH_ROWS = 1 << 17
+_LIST_ROWS = 1 << 10  # This many dicts are still in the CPU cache when they are mapped.
 _HELP = "Parquet(nanoseconds='drop') truncates such times, Parquet(columns=...) omits columns"
 _DUPLICATE_HELP = "rename one, omit both with Parquet(columns=...), or read them by position in a @batch function"
 
@@ -100,7 +101,7 @@ class ParquetReader(RecordReader):
         self._offset = byte_range.start
 
     def __iter__(self) -> Iterator[list[Any]]:
-        return map(self._rows, self._read(BATCH_ROWS // 16))
+        return map(self._rows, self._read(_LIST_ROWS))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty record batches. Raises InputChanged, BadInput, OSError."""
