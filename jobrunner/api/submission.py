@@ -129,7 +129,7 @@ def prepare(
     slots = cache(slots)  # Query the cluster at most once.
     use_config_dir(settings.storage.config_dir)
 
-    spec = validate(job, request, settings)
+    spec = validate(job, request)
     output = _check_output(spec, settings)
 
     listing = _list_input(spec, settings)
@@ -178,7 +178,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     )
 
 
-def validate(job: JobDefinition, request: JobRequest, settings: Settings) -> "JobSpec":
+def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
     """Return the validated JobSpec, without any I/O. Raises SpecError.
 
     If the number of reducers depends on the slot count, it is 1 at this point.
@@ -200,7 +200,6 @@ def validate(job: JobDefinition, request: JobRequest, settings: Settings) -> "Jo
             "stages": stages,
             "input_format": first[1],
             "more_inputs": tuple(InputSpec(*one) for one in more),
-            "input_errors": settings.input.errors,
             "on_error": job.on_error,
             "output_format": output_format(job.output_format),
         }

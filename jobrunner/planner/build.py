@@ -5,9 +5,10 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import asdict
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
@@ -247,17 +248,9 @@ def build_plan(
         brings_files=brings_files,
         output=msgspec.structs.replace(outputs[MAIN_OUTPUT], formats=entries),
         outputs=outputs if len(outputs) > 1 else {},
-        attempt=AttemptPlan(
-            timeout_ms=settings.attempt.timeout_ms,
-            import_timeout_ms=settings.worker.import_timeout_ms,
-            log_bytes_max=settings.attempt.log_bytes_max,
-            tail_bytes_max=settings.attempt.tail_bytes_max,
-            memory_bytes=settings.attempt.memory_bytes,
-            show_record=settings.attempt.show_record,
-        ),
-        publish_tries_max=settings.output.publish_tries_max,
-        retry_ms=settings.output.retry_ms,
-        storage_config_dir=settings.storage.config_dir,
+        attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
+        output_settings=settings.output,
+        storage=settings.storage,
     )
 
 
@@ -287,19 +280,7 @@ def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compressi
 
 def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
     """Return the plan for reading each input."""
-    section = settings.input
-    return [
-        InputPlan(
-            format=input_format(source.format),
-            errors=spec.input_errors,
-            line_bytes_max=section.line_bytes_max,
-            encoding=section.encoding,
-            bad_records=section.bad_records,
-            on_error=spec.on_error,
-            bad_records_max=section.bad_records_max,
-        )
-        for source in spec.sources
-    ]
+    return [InputPlan(input_format(source.format), spec.on_error, **asdict(settings.input)) for source in spec.sources]
 
 
 def build_stages(spec: JobSpec, split_counts: Mapping[str, int]) -> list[StageSpec]:
@@ -370,20 +351,12 @@ def plan_shuffle(
 ) -> ShufflePlan:
     """Plan the shuffle of one step. `cuts` are the encoded range boundaries, or None for hash partitioning."""
     shuffle = settings.shuffle
-    return ShufflePlan(
-        reducers=reducers,
-        hash_version=hash_version,
-        buffer_bytes_max=_fitting(shuffle.buffer_bytes_max, settings.attempt.memory_bytes),
-        merge_runs_max=shuffle.merge_runs_max,
-        batch_rows_max=shuffle.batch_rows_max,
-        fetch_bytes_max=_fitting(shuffle.fetch_bytes_max, settings.attempt.memory_bytes),
-        fetch_retries_max=shuffle.fetch_retries_max,
-        fetch_timeout_ms=shuffle.fetch_timeout_ms,
-        compression="lz4" if shuffle.compression == "auto" else shuffle.compression,
-        sort_values=sort_values,
-        cuts=cuts,
-        record_bytes_max=shuffle.record_bytes_max,
-    )
+    resolved: dict[str, Any] = asdict(shuffle) | {
+        "buffer_bytes_max": _fitting(shuffle.buffer_bytes_max, settings.attempt.memory_bytes),
+        "fetch_bytes_max": _fitting(shuffle.fetch_bytes_max, settings.attempt.memory_bytes),
+        "compression": "lz4" if shuffle.compression == "auto" else shuffle.compression,
+    }
+    return ShufflePlan(reducers=reducers, hash_version=hash_version, sort_values=sort_values, cuts=cuts, **resolved)
 
 
 def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:

@@ -32,6 +32,7 @@ from jobrunner.spec.plan_values import (
     PlanValue,
     ShufflePlan,
 )
+from jobrunner.spec.settings import AttemptSection, StorageSection
 from jobrunner.storage.urls import shown_url
 
 _PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size.
@@ -108,15 +109,10 @@ def _inflate(data: bytes) -> bytes:
     return whole
 
 
-class AttemptPlan(PlanValue, frozen=True):
-    """Limits of one attempt, from the `attempt` and `worker` settings."""
+class AttemptPlan(AttemptSection, frozen=True):
+    """The job's `attempt` settings."""
 
-    timeout_ms: int
-    import_timeout_ms: int
-    log_bytes_max: int
-    tail_bytes_max: int
-    memory_bytes: int = 0  # 0 means the worker's memory divided by its slots.
-    show_record: bool = True  # If true, masters may store a prefix of the record that failed an attempt.
+    import_timeout_ms: int  # The only `worker` setting that a job chooses for itself.
 
 
 class StagePlan(StageSpec, frozen=True, kw_only=True):
@@ -143,7 +139,7 @@ class JobPlan(CommitPlan, frozen=True):
     stages: list[StagePlan]  # In topological order.
     sources: tuple[InputPlan, ...]  # Indexed by `InputFile.source`.
     attempt: AttemptPlan
-    storage_config_dir: str = ""  # Directory with storage options and credentials; "" selects fsspec's default.
+    storage: StorageSection = msgspec.field(default_factory=StorageSection)
     brings_files: bool = False  # The job has side files, packages or state that must be isolated from other jobs.
     input_paths: tuple[InputPath, ...] = ()
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
@@ -212,20 +208,29 @@ def decode_plan(data: bytes) -> JobPlan:
         return _decoder.decode(inflated)
     except msgspec.ValidationError:
         fields = msgspec.msgpack.decode(inflated)
-        if not isinstance(fields, dict) or not fields.keys() >= {"stages", "shuffle", "input"}:
+        if not isinstance(fields, dict) or not fields.keys() >= {"stages", "publish_tries_max", "retry_ms"}:
             raise
-        return _decoder.decode(_encoder.encode(_upgrade_linear_plan(fields)))
+    # Workers are upgraded before clients, so they still receive plans in older layouts.
+    _upgrade_settings(fields)
+    if fields.keys() >= {"shuffle", "input"}:
+        _upgrade_linear_plan(fields)
+    return _decoder.decode(_encoder.encode(fields))
 
 
-def _upgrade_linear_plan(fields: dict[str, Any]) -> dict[str, Any]:
-    """Convert a plan from before stage graphs. Workers are upgraded before clients, so they still receive these."""
+def _upgrade_settings(fields: dict[str, Any]) -> None:
+    """Convert a plan that has single settings instead of their sections."""
+    fields["output_settings"] = {name: fields.pop(name) for name in ("publish_tries_max", "retry_ms")}
+    fields["storage"] = {"config_dir": fields.pop("storage_config_dir", "")}
+
+
+def _upgrade_linear_plan(fields: dict[str, Any]) -> None:
+    """Convert a plan from before stage graphs."""
     shuffles = [fields.pop("shuffle"), *fields.pop("later_shuffles", ())]
     fields["sources"] = [fields.pop("input"), *fields.pop("more_inputs", ())]
     step = -1
     for stage in fields["stages"]:
         step += stage["kind"] == TaskKind.MAP
         stage |= {"step": step, "shuffle": shuffles[step]}
-    return fields
 
 
 def blob_hash(data: bytes) -> Hash:

@@ -119,7 +119,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
 def load_plan(plan_file: str) -> JobPlan:
     with open(plan_file, "rb") as file:
         plan = decode_plan(file.read())
-    use_config_dir(plan.storage_config_dir)
+    use_config_dir(plan.storage.config_dir)
     return plan
 
 

@@ -24,7 +24,6 @@ _ALLOWED = {
     "reducers": f"an integer from 1 to {REDUCERS_MAX} (with a reduce; a map-only job has none)",
     "if_exists": "error or replace",
     "params": "names and values as strings",
-    "input_errors": "replace, strict or surrogateescape",
     "on_error": "fail, skip or keep",
     "stages": "at least one",
     "more_inputs": "files and their format",
@@ -68,7 +67,6 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
-    input_errors: Literal["replace", "strict", "surrogateescape"] = "surrogateescape"
     on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
     output_format: PlannedFormat = "text"
 

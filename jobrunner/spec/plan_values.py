@@ -9,6 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from jobrunner.ids import JobId
+from jobrunner.spec.settings import InputSection, OutputSection, ShuffleSection
 
 IfExists = Literal["error", "replace"]
 BadRecordPolicy = Literal["fail", "skip", "keep"]
@@ -59,16 +60,11 @@ class Extent(PlanValue, frozen=True):
     hosts: tuple[DataHost, ...]
 
 
-class InputPlan(PlanValue, frozen=True):
-    """Options for reading the files of one input."""
+class InputPlan(InputSection, frozen=True):
+    """The job's `input` settings, and the options for reading the files of one input."""
 
     format: PlannedFormat
-    errors: Literal["replace", "strict", "surrogateescape"]
-    line_bytes_max: int
-    encoding: str = ""  # "" means UTF-8, unless overridden by a byte order mark.
-    bad_records: BadRecordPolicy = "fail"  # For records that cannot be read.
-    on_error: BadRecordPolicy = "fail"  # For records whose map function raised.
-    bad_records_max: int = 1_000
+    on_error: BadRecordPolicy = "fail"  # Like `bad_records`, but for records whose map function raised.
 
     @property
     def skips_bad_records(self) -> bool:
@@ -120,21 +116,14 @@ class OutputPlan(PlanValue, frozen=True):
     formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest. Older clients send none.
 
 
-class ShufflePlan(PlanValue, frozen=True):
-    """Shuffle options for one step. Names and units match the `shuffle` settings."""
+class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
+    """The job's `shuffle` settings, with buffers that fit an attempt's memory, and the partitioning of one step."""
 
     reducers: int  # Number of partitions that maps write; 0 if maps write the job's output.
     hash_version: int
-    buffer_bytes_max: int
-    merge_runs_max: int
-    batch_rows_max: int
-    fetch_bytes_max: int
-    fetch_retries_max: int
-    fetch_timeout_ms: int
-    compression: Literal["lz4", "zstd", "none"]
+    compression: Literal["lz4", "zstd", "none"]  # The planner has resolved "auto".
     sort_values: bool = False
     cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.
-    record_bytes_max: int = 1 << 28
 
     @property
     def buffer_bytes(self) -> int:
@@ -162,5 +151,4 @@ class CommitPlan(PlanValue, frozen=True):
     job: JobId
     output: OutputPlan
     inputs: list[InputFile]
-    publish_tries_max: int
-    retry_ms: int
+    output_settings: OutputSection

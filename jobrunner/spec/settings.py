@@ -1,6 +1,8 @@
 """Every timeout and limit, with its default, unit and description. Config files, flags and docs derive from it.
 
 Each field is `Annotated[type, about("reason", unit=..., ge=..., le=...)]`. A test checks that `conf/*.toml` is current.
+
+The plan of a job embeds the sections that tasks read: attempt, input, output, shuffle and storage.
 """
 
 from typing import Annotated, Literal
@@ -122,7 +124,7 @@ class SessionSection(Section, frozen=True):
     ] = 200
 
 
-class AttemptSection(Section, frozen=True):
+class AttemptSection(Section, frozen=True, kw_only=True):
     faults_max: Annotated[int, about("failed attempts caused by one task before the job fails", ge=1)] = 4
     losses_max: Annotated[int, about("workers lost unexpectedly while running one task before the job fails", ge=1)] = 8
     access_timeout_ms: Annotated[
@@ -163,7 +165,7 @@ class AttemptSection(Section, frozen=True):
     ] = 10
 
 
-class ShuffleSection(Section, frozen=True):
+class ShuffleSection(Section, frozen=True, kw_only=True):
     buffer_bytes_max: Annotated[
         int,
         about(
@@ -207,7 +209,7 @@ class ShuffleSection(Section, frozen=True):
     split_parts_max: Annotated[int, about("maximum number of parts per split partition", ge=2)] = 8
 
 
-class InputSection(Section, frozen=True):
+class InputSection(Section, frozen=True, kw_only=True):
     split_bytes: Annotated[
         int,
         about(

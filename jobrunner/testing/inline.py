@@ -141,7 +141,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         params=params,
         job_id=_JOB,
     )
-    spec = validate(job, request, _SETTINGS)
+    spec = validate(job, request)
     cuts = None
     if isinstance(job.first.partition, TotalOrder):
         reading = input_plans(spec, _SETTINGS)[0]

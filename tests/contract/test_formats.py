@@ -33,7 +33,7 @@ def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[An
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     borders = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts or [])})
     pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(borders)]
-    words = InputPlan(shape, "replace", 1 << 22)
+    words = InputPlan(shape, errors="replace", line_bytes_max=1 << 22)
     records = [record for some in record_lists(words, files, pieces, {}) for record in some]
     rows = [row for batch in record_batches(words, files, pieces, {}) for row in batch.to_pylist()]
     return records, rows
@@ -153,7 +153,7 @@ def test_json_lines_output_round_trips(tmp_path: Path) -> None:
     path = tmp_path / "x.jsonl"
     pairs = [("big", 1 << 70), ("line", "a\r\n\u2028b")]
     path.write_bytes(written(JsonLines(), pairs))
-    words = InputPlan(JsonLines(), "replace", 1 << 20)
+    words = InputPlan(JsonLines(), errors="replace", line_bytes_max=1 << 20)
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns)]
     records = [record for some in record_lists(words, files, [Piece(0, 0, files[0].bytes)], {}) for record in some]
     assert [(record["key"], record["value"]) for record in records] == pairs

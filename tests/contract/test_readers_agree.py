@@ -81,7 +81,7 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts)})
     pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
-    words = InputPlan(shape, "surrogateescape", 1 << 20)
+    words = InputPlan(shape, errors="surrogateescape", line_bytes_max=1 << 20)
     records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]
     expected = exactly(records)
     batches = (some for piece in pieces for some in record_batches(words, files, [piece], {}))

@@ -167,7 +167,7 @@ def test_invalid_table_is_rejected(given_: Any, line: str) -> None:
 def readers(path: Path, pieces: list[Piece], errors: str = "replace") -> tuple[Any, Any]:
     found = os.stat(path)
     files = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
-    plan = InputPlan(Text(), errors, 1_024)
+    plan = InputPlan(Text(), errors=errors, line_bytes_max=1_024)
     return record_lists(plan, files, pieces, {}), record_batches(plan, files, pieces, {})
 
 

@@ -15,6 +15,7 @@ from jobrunner.formats.text import Text
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
+from jobrunner.spec.settings import OutputSection
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 
@@ -24,7 +25,9 @@ def make_plan(
 ) -> CommitPlan:
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
     output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
-    return CommitPlan(job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], 3, 500)
+    return CommitPlan(
+        job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_tries_max=3)
+    )
 
 
 def open_location(url: str) -> OutputLocation:

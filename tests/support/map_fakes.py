@@ -17,7 +17,7 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     """Return a runner that applies the function to a split of two byte ranges of one file."""
     size = path.stat().st_size
     file = InputFile(url=path.as_uri(), bytes=size, mtime_ns=path.stat().st_mtime_ns, etag="")
-    words = InputPlan(Text(), "replace", 1 << 20)
+    words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
     plan: Any = SimpleNamespace(inputs=[file], input_of=lambda _: words)
     task = task or SimpleNamespace(clock=time.monotonic, progress=lambda: None, split=None, counted=dict)
     pieces = [Piece(0, 0, size // 2), Piece(0, size // 2, size - size // 2)]

@@ -50,7 +50,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
-from jobrunner.spec.settings import AttemptSection, SessionSection, Settings
+from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings
 from jobrunner.worker.daemon.agent import Agent
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.process.forkserver import ForkServerHandle
@@ -102,7 +102,17 @@ class FakeJob:
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
             stages.append(StageSpec(StageName("reduce"), TaskKind.REDUCE, reducers, final=True, reads=StageName("map")))
-        shuffle = ShufflePlan(reducers, 1, 1 << 20, 16, 1024, 1 << 20, 2, 1000, "lz4")
+        shuffle = ShufflePlan(
+            reducers=reducers,
+            hash_version=1,
+            buffer_bytes_max=1 << 20,
+            merge_runs_max=16,
+            batch_rows_max=1024,
+            fetch_bytes_max=1 << 20,
+            fetch_retries_max=2,
+            fetch_timeout_ms=1000,
+            compression="lz4",
+        )
         self.plan = JobPlan(
             job=self.id,
             name="test",
@@ -111,11 +121,16 @@ class FakeJob:
             inputs=inputs,
             splits=Splits.pack([Piece(number, 0, file.bytes)] for number, file in enumerate(inputs)),
             stages=[StagePlan(*msgspec.structs.astuple(stage), step=0, shuffle=shuffle) for stage in stages],
-            sources=(InputPlan(Text(), "replace", 1 << 20),),
+            sources=(InputPlan(Text(), errors="replace", line_bytes_max=1 << 20),),
             output=OutputPlan(str(self.output), "error", Text(), ".txt"),
-            attempt=AttemptPlan(timeout_ms, import_timeout_ms, log_bytes_max, tail_bytes_max, memory_bytes),
-            publish_tries_max=2,
-            retry_ms=10,
+            attempt=AttemptPlan(
+                import_timeout_ms,
+                timeout_ms=timeout_ms,
+                log_bytes_max=log_bytes_max,
+                tail_bytes_max=tail_bytes_max,
+                memory_bytes=memory_bytes,
+            ),
+            output_settings=OutputSection(publish_tries_max=2, retry_ms=10),
             brings_files=brings_files,
         )
         self.encoded = encode_plan(self.plan)

@@ -46,7 +46,7 @@ from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind, WorkerLoad
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, WorkerHeartbeat
-from jobrunner.spec.settings import NotificationEvent, SessionSection
+from jobrunner.spec.settings import NotificationEvent, Settings
 
 # --- follow-up commands -----------------------------------------------------------------------------------------------
 # Follow-ups are the commands that are predicted to be due once a given command has been applied:
@@ -152,12 +152,10 @@ class LeaderLimits(msgspec.Struct, frozen=True):
     instructions_max: int = 2048  # Per message to a worker, which must fit in a frame.
     gap_s: float = GAP_S
     slow_ms_min: float = SLOW_MS_MIN
-    avoid_s: float = 60.0
     locks: LockLimits | None = None  # None keeps the limits in the state unchanged.
     sharing: SharingRules = SharingRules()
     sinks: dict[str, tuple[NotificationEvent, ...]] = {}  # The events that each sink subscribes to.
-    # Determines the heartbeat interval, which grows with the number of workers.
-    times: SessionSection = msgspec.field(default_factory=SessionSection)
+    settings: Settings = msgspec.field(default_factory=Settings)  # For all settings that have no field here.
     master: str = ""  # Display name of this master. If empty, its election is not recorded in the event log.
 
 
@@ -208,7 +206,7 @@ class Controller:
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
         self._preemptor = Preemptor(self._capacity, self._sharing, self._failures)
-        self.health = WorkerHealth(limits.avoid_s)
+        self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessWatch(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
@@ -314,7 +312,7 @@ class Controller:
         if seen is not None and seen[0] is state.assigned and seen[1] == version:
             return
         self._sessions_seen = (state.assigned, version)
-        live, times = state.sessions.live, self._limits.times
+        live, times = state.sessions.live, self._limits.settings.session
         self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms_of(times, len(live)) / times.beat_ms
         self.leases.follow(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}

@@ -305,8 +305,8 @@ class MasterServer:
             self.now(),
             LeaderLimits(self.settings.session.ttl_ms / 1000, self.settings.worker.queue_max, limits.jobs_kept_max,
                          instructions_max=limits.frame_bytes_max // _INSTRUCTION_BYTES,
-                         locks=limits_of(self.settings.locks), times=self.settings.session,
-                         avoid_s=self.settings.worker.avoid_ms / 1000, sharing=sharing_rules(self.settings),
+                         locks=limits_of(self.settings.locks), sharing=sharing_rules(self.settings),
+                         settings=self.settings,
                          master=f"master {self._config.master_id} ({self._roster.own_address})",
                          sinks={name: events_of(sink) for name, sink in self.settings.notify.items()}),
         )  # fmt: skip

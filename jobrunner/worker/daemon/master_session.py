@@ -266,7 +266,7 @@ class MasterSession:
                 return
             await asyncio.sleep(_CLEAN_UP_POLL_S)
         try:
-            use_config_dir(plan.storage_config_dir)
+            use_config_dir(plan.storage.config_dir)
             await asyncio.to_thread(lambda: committer_for(plan).clean_up())
         except (JobrunnerError, OSError) as error:
             logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)

@@ -155,7 +155,7 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
     results: dict[int, Denial | None] = {}
 
     def run(path: int, check: Callable[[], None], tries: int) -> None:
-        results[path] = _try(path, check, tries, plan.retry_ms / 1000)
+        results[path] = _try(path, check, tries, plan.output_settings.retry_ms / 1000)
 
     mounts = read_mounts()
     risky = {path: check for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)}
@@ -165,7 +165,7 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
         thread.start()
     for path, url, check in checks:
         if path not in risky:
-            run(path, check, 1 if is_local(url) else plan.publish_tries_max)
+            run(path, check, 1 if is_local(url) else plan.output_settings.publish_tries_max)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}

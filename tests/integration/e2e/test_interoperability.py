@@ -92,7 +92,11 @@ def read_again(directory: Path, shape: InputFormat) -> list[Any]:
     paths = sorted(directory.glob("part-*"))
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
     pieces = [Piece(number, 0, file.bytes) for number, file in enumerate(files)]
-    return [row for some in record_lists(InputPlan(shape, "strict", 1 << 20), files, pieces, {}) for row in some]
+    return [
+        row
+        for some in record_lists(InputPlan(shape, errors="strict", line_bytes_max=1 << 20), files, pieces, {})
+        for row in some
+    ]
 
 
 def read_rows(directory: Path, kind: str) -> Iterator[tuple[str, Callable[[], list[Any]]]]:

@@ -21,6 +21,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind
 from jobrunner.protocol.worker import Denial, Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputPlan
+from jobrunner.spec.settings import OutputSection
 from tests.simulation.cluster.faults import ControlFaults
 from tests.simulation.cluster.outputs import Outputs
 from tests.simulation.raft.history import Broken
@@ -135,7 +136,11 @@ class DiskOutputs(Outputs):
             job.output, "replace" if job.replace else "error", Text(), "", has_sentinel=True, hides_parts=True
         )
         disk = disk or _HostDisk(self._disk, stop_before)
-        return DirectoryCommitter(CommitPlan(id, output, [], 3, 1), disk=disk, sleep=lambda seconds: None)
+        return DirectoryCommitter(
+            CommitPlan(id, output, [], OutputSection(publish_tries_max=3, retry_ms=1)),
+            disk=disk,
+            sleep=lambda seconds: None,
+        )
 
     def _step(self, job: JobId, step: Callable[[], object]) -> str:
         """Run a commit step. Raises StorageFailed, or another error that fails an attempt."""

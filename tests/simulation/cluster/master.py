@@ -39,6 +39,7 @@ from jobrunner.protocol.locks import KeepAlive
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
 from jobrunner.raft.core.messages import Entry
+from jobrunner.spec.settings import Settings, WorkerSection
 from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode
 from tests.simulation.raft.world import MS, Node
 from tests.support.faulty_files import SECTOR
@@ -271,7 +272,8 @@ class Master(Node):
         settings = self.world.cluster_settings
         limits = LeaderLimits(
             settings.session.ttl_ms / 1000, settings.worker.queue_max, settings.limits.jobs_kept_max,
-            gap_s=GAP_US / 1_000_000, locks=limits_of(settings.locks), slow_ms_min=SLOW_MS_MIN, avoid_s=0.5,
+            gap_s=GAP_US / 1_000_000, locks=limits_of(settings.locks), slow_ms_min=SLOW_MS_MIN,
+            settings=Settings(worker=WorkerSection(avoid_ms=500)),
             sharing=sharing_rules(settings), master=self.name, sinks=self.world.sinks.wanted,
         )  # fmt: skip
         self.leader = Controller(Epoch(epoch), self.now(), limits)

@@ -39,7 +39,7 @@ from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Start, Stop
 from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
-from jobrunner.spec.settings import SessionSection
+from jobrunner.spec.settings import SessionSection, Settings
 
 MAP, REDUCE = StageName("map"), StageName("reduce")
 HOUR_S = 3600.0
@@ -102,7 +102,9 @@ class TeamDay:
     def _lead(self) -> None:
         """Start a new leader, which has only the replicated state."""
         self.epoch += 1
-        limits = LeaderLimits(TIMES.ttl_ms / 1000, 8, self._jobs, gap_s=1e9, sharing=RULES, times=TIMES)
+        limits = LeaderLimits(
+            TIMES.ttl_ms / 1000, 8, self._jobs, gap_s=1e9, sharing=RULES, settings=Settings(session=TIMES)
+        )
         self.leader = Controller(Epoch(self.epoch), self.now, limits)
         for session, worker in self._workers.items():
             worker.sequence = 0

@@ -183,7 +183,9 @@ def test_kept_parts_are_read_without_their_extension(extension: str, hides_parts
         assert list(output) == [("a", "b")] and open_location(url).leftovers() == []
         assert output.arrow().to_table().to_pylist() == [{"key": "a", "value": "b"}]
         files = check_directories(list_sources([(url,)]), refuses=True).files
-        reader = record_lists(InputPlan(Text(), "strict", 100), files, [Piece(0, 0, files[0].bytes)], {})
+        reader = record_lists(
+            InputPlan(Text(), errors="strict", line_bytes_max=100), files, [Piece(0, 0, files[0].bytes)], {}
+        )
         assert list(reader) == [["a\tb"]]
     finally:
         fsspec.filesystem("memory").rm("/globs", recursive=True)

@@ -37,7 +37,7 @@ def read(
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *cuts})
     pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
-    words = InputPlan(shape, errors, 1 << 20, bad_records="keep", bad_records_max=most)
+    words = InputPlan(shape, errors=errors, line_bytes_max=1 << 20, bad_records="keep", bad_records_max=most)
     bad, bad_of_batches, placed = BadRecords(words), BadRecords(words), []
     records = []
     data = path.read_bytes()
@@ -159,7 +159,7 @@ def test_skipping_is_independent_of_splits(
 
 def test_non_json_record_is_kept_as_repr() -> None:
     """A map function's record can be any object."""
-    bad = BadRecords(InputPlan(Parquet(), "strict", 0, on_error="keep"))
+    bad = BadRecords(InputPlan(Parquet(), errors="strict", line_bytes_max=0, on_error="keep"))
     for number, record in enumerate([{"a": "\udcff"}, "\udcff", {"a": 1 << 70, "b": {1, 2}}]):
         bad.unmapped(RecordPosition("a.parquet", number), record, "ValueError: no")
     records = [json.loads(line)["record"] for _, line in bad.lines()]
@@ -185,7 +185,7 @@ def test_line_numbers_continue_across_blocks(tmp_path: Path) -> None:
     """Lines are counted from the start of the file, a megabyte at a time."""
     path = tmp_path / "in.txt"
     path.write_bytes(b"x" * 99 + b"\n" * 30_001 + (b"y" * 99 + b"\n") * 30_000)
-    bad = BadRecords(InputPlan(Text(), "strict", 0, on_error="keep"))
+    bad = BadRecords(InputPlan(Text(), errors="strict", line_bytes_max=0, on_error="keep"))
     for line in (30_000, 50_000):
         bad.unmapped(RecordPosition(str(path), 100 + 30_000 + (line - 30_000) * 100), "", "no")
     assert [json.loads(line)["line"] for _, line in bad.lines()] == [30_002, 50_002]

@@ -58,7 +58,7 @@ class KeyWriter(jr.RecordWriter):
 
 def read(format: Any, path: Path, *, batches: bool = False) -> list[Any]:
     file = stat_input(str(path))
-    arguments = InputPlan(format, "strict", 1 << 20), [file], [Piece(0, 0, file.bytes)], {}
+    arguments = InputPlan(format, errors="strict"), [file], [Piece(0, 0, file.bytes)], {}
     if batches:
         return [row for batch in record_batches(*arguments) for row in batch.to_pylist()]
     return [record for records in record_lists(*arguments) for record in records]

@@ -44,7 +44,7 @@ def read(
     listed = list_inputs([str(path)]).files
     whole = shape.check_files(listed, ReadContext(split_bytes=split_bytes, encoding=encoding))
     files = [InputFile(file.url, file.bytes, file.mtime_ns) for file in listed]
-    words = InputPlan(shape, errors, 1 << 20, encoding)
+    words = InputPlan(shape, errors=errors, line_bytes_max=1 << 20, encoding=encoding)
     splits = plan_splits([abs(file.bytes) for file in files], split_bytes=split_bytes, files_max=9, uncut=whole)
     pieces: list[Piece] = [piece for split in splits for piece in split]
     records = [
@@ -154,7 +154,11 @@ def test_binary_input_is_rejected_before_job_starts(tmp_path: Path, head: bytes,
     assert f"{path} is {what}" in str(refused.value)
     files = [InputFile(str(path), len(head), path.stat().st_mtime_ns)]
     with pytest.raises(BadInput) as caught:
-        list(record_lists(InputPlan(Text(), "replace", 1 << 20), files, [Piece(0, 0, len(head))], {}))
+        list(
+            record_lists(
+                InputPlan(Text(), errors="replace", line_bytes_max=1 << 20), files, [Piece(0, 0, len(head))], {}
+            )
+        )
     assert f"found {what}" in str(caught.value)
 
 

@@ -25,7 +25,7 @@ def read(path: Path, shape: InputFormat, piece_bytes: int = 1 << 30) -> list[Any
     """Return a file's records, asserting that reading in batches yields the same."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
-    words = InputPlan(shape, "surrogateescape", 1 << 20)
+    words = InputPlan(shape, errors="surrogateescape", line_bytes_max=1 << 20)
     starts = range(0, found.st_size, piece_bytes)
     pieces = [Piece(0, start, min(piece_bytes, found.st_size - start)) for start in starts]
     records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]

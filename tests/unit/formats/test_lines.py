@@ -32,7 +32,7 @@ def reader(
     counters: dict[str, int] | None = None,
 ) -> RecordReader:
     file = planned(path)
-    plan = InputPlan(Text(), errors, limit)
+    plan = InputPlan(Text(), errors=errors, line_bytes_max=limit)
     return open_piece(plan, [file], piece or Piece(0, 0, file.bytes), {} if counters is None else counters)
 
 
@@ -117,7 +117,7 @@ def test_changed_file_error_names_file(tmp_path: Path) -> None:
     file = planned(path)
 
     def read() -> list[list[str]]:
-        return list(open_piece(InputPlan(Text(), "replace", 1024), [file], Piece(0, 0, 4), {}))
+        return list(open_piece(InputPlan(Text(), errors="replace", line_bytes_max=1024), [file], Piece(0, 0, 4), {}))
 
     os.utime(path, ns=(0, 1))
     with pytest.raises(InputChanged, match="written again"):

@@ -1,5 +1,6 @@
 """Building a plan and a SubmitJob from a JobSpec and a listing."""
 
+import zlib
 from pathlib import Path
 
 import msgspec
@@ -14,8 +15,9 @@ from jobrunner.planner.plan import blob_hash, decode_plan
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import SplitRule, TaskKind
 from jobrunner.spec.job import job_spec
+from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
-from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
+from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, OutputSection, Settings
 from jobrunner.storage.listing import Listing
 
 
@@ -144,6 +146,27 @@ def test_buffers_fit_in_attempt_memory(attempt_bytes: int, buffer_bytes: int) ->
     plan = built(settings=Settings(attempt=AttemptSection(memory_bytes=attempt_bytes))).plan
     assert plan.stages[0].shuffle.buffer_bytes_max == buffer_bytes
     assert plan.stages[0].shuffle.fetch_bytes_max == min(buffer_bytes, 48 << 20)
+
+
+def test_tasks_receive_whole_settings_sections() -> None:
+    """A new setting reaches tasks without a change to the planner."""
+    sets = ["attempt.faults_max=9", "input.errors=strict", "output.retry_ms=7", "storage.config_dir=/c"]
+    settings = load_settings(sets=[*sets, "shuffle.compression=zstd", "shuffle.split_factor=5"], environ={})
+    job = built(settings=settings)
+    plan = decode_plan(job.blobs[job.submit.plan])
+    parts = plan.attempt, plan.input, plan.output_settings, plan.stages[0].shuffle, plan.storage
+    sections = settings.attempt, settings.input, settings.output, settings.shuffle, settings.storage
+    for section, part in zip(sections, parts, strict=True):
+        assert msgspec.structs.asdict(section).items() <= msgspec.structs.asdict(part).items()
+
+
+def test_plan_of_older_client_keeps_its_settings() -> None:
+    job = built()
+    fields = msgspec.msgpack.decode(zlib.decompress(job.blobs[job.submit.plan]))
+    del fields["output_settings"], fields["storage"]
+    fields |= {"publish_tries_max": 3, "retry_ms": 7, "storage_config_dir": "/c"}
+    plan = decode_plan(zlib.compress(msgspec.msgpack.encode(fields)))
+    assert plan.output_settings == OutputSection(publish_tries_max=3, retry_ms=7) and plan.storage.config_dir == "/c"
 
 
 def test_plan_of_client_from_before_stage_graphs_is_upgraded() -> None:

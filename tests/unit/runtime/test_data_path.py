@@ -30,6 +30,7 @@ from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
 from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
+from jobrunner.spec.settings import OutputSection
 from tests.support.shuffle_pipeline import key_order, model
 
 TEXTS = ["", "a", "b", "ab", "abcdefgh", "abcdefghi", "é", "longer than eight", "a\x00", "\x06"]
@@ -105,14 +106,17 @@ class Case:
             merge_runs_max=2, batch_rows_max=self.chance.choice([1, 5, 100]), fetch_bytes_max=100, fetch_retries_max=1,
             fetch_timeout_ms=1_000, compression="lz4", cuts=self.cuts,
         )  # fmt: skip
-        output, words = OutputPlan("", "error", Text(), ".txt"), InputPlan(Text(), "strict", 1 << 20)
+        output, words = (
+            OutputPlan("", "error", Text(), ".txt"),
+            InputPlan(Text(), errors="strict", line_bytes_max=1 << 20),
+        )
         maps = StagePlan(StageName("map"), TaskKind.MAP, len(splits), not self.reducers, step=0, shuffle=shuffle)
         reduces = StagePlan(
             StageName("reduce"), TaskKind.REDUCE, self.reducers, True, maps.name, step=0, shuffle=shuffle
         )
         return JobPlan(
-            JobId("j-x"), output, inputs, 1, 1, "test", Hash(""), {}, Splits.pack(splits), [maps, reduces], (words,),
-            AttemptPlan(1, 1, 1, 1),
+            JobId("j-x"), output, inputs, OutputSection(), "test", Hash(""), {}, Splits.pack(splits), [maps, reduces],
+            (words,), AttemptPlan(import_timeout_ms=1),
         )  # fmt: skip
 
     def run(self) -> None:

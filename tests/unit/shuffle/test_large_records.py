@@ -18,7 +18,18 @@ from jobrunner.shuffle.map_side.buffer import CHUNK, BadPair, chunks, take_some
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.spec.plan_values import ShufflePlan
 
-PLAN = ShufflePlan(1, 1, 65_536, 8, 64, 65_536, 2, 1_000, "lz4", record_bytes_max=200_000)
+PLAN = ShufflePlan(
+    reducers=1,
+    hash_version=1,
+    buffer_bytes_max=65_536,
+    merge_runs_max=8,
+    batch_rows_max=64,
+    fetch_bytes_max=65_536,
+    fetch_retries_max=2,
+    fetch_timeout_ms=1_000,
+    compression="lz4",
+    record_bytes_max=200_000,
+)
 SMALL, LARGE = b"x", b"x" * 100_000
 
 

@@ -36,7 +36,7 @@ KINDS: dict[str, Callable[[bytes], bytes]] = {
 def read(path: Path, shape: Any = Text(), line_bytes_max: int = 1 << 20) -> list[Any]:
     found = path.stat()
     inputs = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
-    words = InputPlan(shape, "replace", line_bytes_max)
+    words = InputPlan(shape, errors="replace", line_bytes_max=line_bytes_max)
     return [record for some in record_lists(words, inputs, [Piece(0, 0, found.st_size)], {}) for record in some]
 
 
@@ -49,7 +49,7 @@ def test_compressed_lines_are_read(tmp_path: Path, suffix: str) -> None:
     path.write_bytes(KINDS[suffix](data[:1_500_000]) + KINDS[suffix](data[1_500_000:]))
     assert read(path) == lines
     inputs = [InputFile(path.as_uri(), path.stat().st_size, path.stat().st_mtime_ns)]
-    words = InputPlan(Text(), "replace", 1 << 20)
+    words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
     batches = record_batches(words, inputs, [Piece(0, 0, inputs[0].bytes)], {})
     assert [line for batch in batches for line in batch.column("line").to_pylist()] == lines
     path.write_bytes(KINDS[suffix](b""))
