@@ -1,5 +1,6 @@
 """Support for calling user code: record counting, progress tracking, and error reports without jobrunner's frames."""
 
+import contextlib
 import importlib.util
 import os
 import sysconfig
@@ -22,6 +23,7 @@ from jobrunner.ids import RecordPosition
 from jobrunner.protocol.values import EndCause
 
 _OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+_CALLERS = (_OURS, "<frozen ", contextlib.__file__)  # Code through which jobrunner reaches user code.
 _LIBRARIES = (
     "<frozen ",
     *("fsspec/", "numpy/", "pyarrow/"),  # Cython frames have relative file names, such as pyarrow/ipc.pxi.
@@ -251,9 +253,9 @@ def _cause(error: BaseException) -> EndCause:
 
 
 def first_foreign(error: BaseException) -> TracebackType | None:
-    """Return the first frame that belongs neither to jobrunner nor to Python's import system."""
+    """Return the first frame that belongs neither to jobrunner, nor to Python's import system or contextlib."""
     trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_code.co_filename.startswith((_OURS, "<frozen ")):
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_CALLERS):
         trace = trace.tb_next
     return trace
 

@@ -20,6 +20,8 @@ from jobrunner.errors import BadInput
 from jobrunner.formats import inputs
 from jobrunner.formats.outputs import writing
 from jobrunner.formats.registry import BUILT_IN, describe_format, load_format, output_format, stored_format
+from jobrunner.protocol.values import EndCause
+from jobrunner.runtime.user_code import describe_failure
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import FormatEntry, InputPlan, OutputPlan, Piece
 from jobrunner.storage.filesystem import stat_input
@@ -177,6 +179,16 @@ def in_cycle(stream: Any, format: Any, writer: Any) -> Any:
 def test_unclosed_wrapper_fails_job(wrap: Any) -> None:
     with pytest.raises(jr.TaskError, match=r"Writes: .* still buffered"):
         run_inline(jr.Job(map=lambda line: [(line, 1)], output_format=Writes(wrap)), ["a"], mappers=1)
+
+
+def test_error_in_open_is_reported_as_users_error() -> None:
+    """The format runs inside a context manager, whose frames must not hide it or make this a storage error."""
+    job = jr.Job(map=lambda line: [(line, 1)], output_format=Writes(lambda *_: Path("/missing/x").read_text()))
+    with pytest.raises(FileNotFoundError) as caught:
+        run_inline(job, ["a"])
+    failure = describe_failure(caught.value.with_traceback(caught.tb.tb_next))  # Without this test's frame.
+    assert failure.cause is EndCause.EXCEPTION and "self.wrap(" in failure.traceback
+    assert "outputs.py" not in failure.traceback
 
 
 def test_swallowed_write_error_is_raised() -> None:
