@@ -68,7 +68,7 @@ class Client:
             print(handle.wait().output)
 
     The client connects on first use. Its methods raise Unavailable if no master responds within
-    `limits.reach_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
+    `limits.connect_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
     """
 
     def __init__(
@@ -207,7 +207,7 @@ class Client:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
         return self.connection.call(GetCluster(stale), ClusterInfo)
 
-    def chronicle(self) -> ClusterEventLog:
+    def cluster_history(self) -> ClusterEventLog:
         """Return the cluster event log: the retained worker and master events, oldest first."""
         found = self.connection.call(GetClusterEvents(), ClusterEventLog)
         events = [*found.events]
@@ -215,6 +215,8 @@ class Client:
             found = self.connection.call(GetClusterEvents(events[-1].number), ClusterEventLog)
             events += found.events
         return ClusterEventLog(events, found.dropped)
+
+    chronicle = cluster_history  # Old name.
 
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
         """Stop scheduling new attempts on a worker, or resume with `on=False`.
@@ -281,7 +283,7 @@ class Client:
         The backup includes everything acknowledged before the call. Jobs keep running. Raises Unavailable if no leader
         responds in time.
         """
-        deadline = time.monotonic() + self.settings.limits.reach_timeout_ms / 1000
+        deadline = time.monotonic() + self.settings.limits.connect_timeout_ms / 1000
         while True:
             self.cluster()  # Locate the leader, since only it serves backups.
             try:

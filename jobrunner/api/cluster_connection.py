@@ -58,7 +58,7 @@ class ClusterConnection:
         """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
 
         Raises the error returned by the masters, or Unavailable or Unknown if none was reached within `deadline_s`
-        (default: `limits.reach_timeout_ms`).
+        (default: `limits.connect_timeout_ms`).
         """
         return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
 
@@ -138,7 +138,7 @@ class ClusterConnection:
         """Send a request as `call` does, from the loop's thread."""
         calls = await self._connected()
         if deadline_s is None:
-            deadline_s = self._limits.reach_timeout_ms / 1000
+            deadline_s = self._limits.connect_timeout_ms / 1000
         warning_timer = None
         if not self._has_responded and deadline_s > _WARN_AFTER_S:
             warning = "no master has responded for %g s; timing out after %g s", _WARN_AFTER_S, deadline_s

@@ -183,7 +183,7 @@ class Doctor:
         of_stores = {_STORE_PACKAGES[scheme] for scheme in map(scheme_of, urls) if scheme in _STORE_PACKAGES}
         check = DescribeHost([*_PACKAGES, *sorted(of_stores)], self._timeout_ms)
         async with Inspector(self._settings) as inspector:
-            own, others = await asyncio.gather(inspector.ask(check), self._inspect_workers(lambda _: check, HostFacts))
+            own, others = await asyncio.gather(inspector.call(check), self._inspect_workers(lambda _: check, HostFacts))
         outcomes = {CLIENT: own, **others}
         facts = {node: one for node, one in outcomes.items() if isinstance(one, HostFacts)}
         failures = {node: one for node, one in outcomes.items() if isinstance(one, CheckFailed)}
@@ -216,7 +216,7 @@ class Doctor:
 
     async def _check_url(self, url: str) -> tuple[CheckedUrl, list[Problem]]:
         async with Inspector(self._settings) as inspector:
-            sample = await inspector.ask(SampleUrl(url, self._timeout_ms))
+            sample = await inspector.call(SampleUrl(url, self._timeout_ms))
             if isinstance(sample, CheckFailed):
                 if sample.cause == "invalid":
                     raise SpecError(sample.reason)
@@ -229,7 +229,7 @@ class Doctor:
         self, inspector: Inspector, sample: UrlSample
     ) -> tuple[Access | None, list[Problem]]:
         marker = posixpath.join(sample.marker_directory, f".jobrunner-doctor-{uuid.uuid4().hex}")
-        created = await inspector.ask(CreateMarker(marker, self._timeout_ms)) if sample.marker_directory else None
+        created = await inspector.call(CreateMarker(marker, self._timeout_ms)) if sample.marker_directory else None
         has_marker = created is not None and not isinstance(created, CheckFailed)
         writes = has_marker and sample.kind != "files"
         files = {worker: f"{marker}-{self._identities[worker]}" if writes else "" for worker in self._workers}
@@ -242,7 +242,7 @@ class Doctor:
                 lambda worker: CompareUrl(sample, marker if has_marker else "", files[worker], self._timeout_ms),
                 UrlComparison,
             )
-            later = await inspector.ask(SampleUrl(sample.url, self._timeout_ms))
+            later = await inspector.call(SampleUrl(sample.url, self._timeout_ms))
             later = later if isinstance(later, UrlSample) else sample
             problems = list(diagnosis.storage_problems(sample, later, outcomes, has_marker=has_marker))
             if writes and all(outcome == UrlComparison() for outcome in outcomes.values()):
@@ -250,7 +250,7 @@ class Doctor:
         if has_marker:
             # A failed worker may have left its marker file behind.
             others = [file for worker, file in files.items() if file and outcomes.get(worker) != UrlComparison()]
-            deleted = await inspector.ask(DeleteMarkers(marker, others, self._timeout_ms))
+            deleted = await inspector.call(DeleteMarkers(marker, others, self._timeout_ms))
             if isinstance(deleted, CheckFailed):
                 message = f"this machine cannot delete {shown_url(marker)} ({deleted.reason})"
                 fix = "delete all files with this prefix, and allow deletion: jobs need it"

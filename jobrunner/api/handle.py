@@ -1,11 +1,13 @@
 """JobHandle and JobResult: monitor a submitted job, read its output, or inspect its failure."""
 
 import contextlib
+import functools
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Any, ParamSpec, TypeVar
 
 from jobrunner.api.cluster_connection import ClusterConnection, wait_for
 from jobrunner.commit.reader import open_output
@@ -34,10 +36,26 @@ from jobrunner.storage.urls import compression_of
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
 _NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
 _RECORD_BYTES = 200  # Longer records are truncated in error messages.
+
+
+def old_keywords(**new_names: str) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+    """Make a public function accept the old names of its renamed parameters, given as `old="new"`."""
+
+    def decorate(function: Callable[_P, _T]) -> Callable[_P, _T]:
+        @functools.wraps(function)
+        def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+            renamed: dict[str, Any] = {new: kwargs.pop(old) for old, new in new_names.items() if old in kwargs}
+            return function(*args, **kwargs, **renamed)  # Both names: TypeError, as for any duplicate argument.
+
+        return call
+
+    return decorate
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,19 +144,20 @@ class JobHandle:
                 show(status)
         return result_for_python(status, self._connection.options)
 
-    def ended(self, timeout: float | None = None, *, tidy: bool = False) -> JobStatus:
+    @old_keywords(tidy="cleanup")
+    def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
         """Wait for the job to finish and return its final status, whether it committed, failed or was killed.
 
-        With `tidy`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
+        With `cleanup`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
         `timeout` seconds.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             left_s = _WAIT_MS / 1000 if deadline is None else max(0.0, deadline - time.monotonic())
             wait_ms = min(_WAIT_MS, round(left_s * 1000))
-            request = WaitJob(self.id, _NO_VERSION, wait_ms, tidy)
+            request = WaitJob(self.id, _NO_VERSION, wait_ms, cleanup)
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
-            if status.state in ENDED and (status.cleaned_up or not tidy):
+            if status.state in ENDED and (status.cleaned_up or not cleanup):
                 _delete_unseen_sentinel(status)
                 return status
             if deadline is not None and time.monotonic() >= deadline:

@@ -86,16 +86,16 @@ def prepare_embedded(
 
 def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
     """Raise SpecError if the per-task resource request fits no worker of the embedded cluster."""
-    needs = built.submit.needs
-    if needs == ResourceRequest():
+    resources = built.submit.resources
+    if resources == ResourceRequest():
         return
     from jobrunner.master.state.resources import describe_workers, fits_any
     from jobrunner.worker.resources import worker_capacity
 
     sizes = [worker_capacity(settings, slots=slots, number=number, workers=workers)[0] for number in range(workers)]
     shapes = [(slots, size) for size in sizes]
-    if not fits_any(needs, shapes):
-        raise SpecError(f"cpus, memory, gpus: found {needs} for each task, but {describe_workers(shapes)}")
+    if not fits_any(resources, shapes):
+        raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
 
 
 def run_embedded(
@@ -159,7 +159,7 @@ def _follow(
 def _wait_for_notifications(handle: JobHandle) -> None:
     """Wait briefly for the masters to deliver the job's notifications, since they exit with this run."""
     started, has_warned = time.monotonic(), False
-    while pending := handle.status().untold:
+    while pending := handle.status().undelivered:
         waited_s, names = time.monotonic() - started, " and ".join(pending)
         if waited_s > _NOTIFICATIONS_S:
             logger.warning("job %s: could not notify %s", handle.id, names)
@@ -179,7 +179,7 @@ def _statuses(handle: JobHandle, *, watched: bool) -> Iterator[JobStatus]:
 
 def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
     try:
-        status = handle.ended(_CLEAN_UP_S, tidy=True)
+        status = handle.ended(_CLEAN_UP_S, cleanup=True)
     except TimeoutError:
         logger.warning("job %s: cleanup did not finish within %g s", handle.id, _CLEAN_UP_S)
         return None
@@ -194,6 +194,8 @@ def _wait_for_release(handle: JobHandle) -> None:
     started = time.monotonic()
     while (lock := handle.status().lock) is not None:
         if time.monotonic() - started > _CLEAN_UP_S:
-            logger.warning("job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.guard)
+            logger.warning(
+                "job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.lock_service
+            )
             return
         time.sleep(_POLL_S)

@@ -211,10 +211,10 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
     from jobrunner.commit.committer import OutputRequest
     from jobrunner.commit.registry import choose_committer
 
-    if settings.output.guard:
+    if settings.output.external_lock:
         from jobrunner.external_locks.address import parse_external_lock
 
-        parse_external_lock(settings.output.guard)
+        parse_external_lock(settings.output.external_lock)
     inputs = tuple(chain.from_iterable(_file_urls(spec)))
     committer = choose_committer(spec.output, settings.output.commit)
     return committer.validate(OutputRequest(spec.output, spec.if_exists, inputs))
@@ -308,7 +308,7 @@ def _plan(
     from jobrunner.planner.build import build_job
 
     input_bytes = _total_bytes(listing)
-    settings, needs = _with_memory(job, settings)
+    settings, resources = _with_memory(job, settings)
     if one_host and settings.shuffle.compression == "auto" and 0 <= input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
         settings = msgspec.structs.replace(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
@@ -340,16 +340,16 @@ def _plan(
         logger.warning("output %s: %s", shown_url(output.url), "; ".join(built.submit.not_promised))
     if settings.input.locality and not one_host:
         built = _with_locations(built, settings)
-    return _with_sharing(built, request.options, needs)
+    return _with_sharing(built, request.options, resources)
 
 
 def _with_memory(job: JobDefinition, settings: Settings) -> tuple[Settings, ResourceRequest]:
     """Return the settings, with the requested memory as the attempt memory limit, and the per-task resource request."""
-    needs = read_resource_request(job.cpus, job.memory, job.gpus)
-    if needs.memory_bytes:
-        attempt = msgspec.structs.replace(settings.attempt, memory_bytes=needs.memory_bytes)
-        return msgspec.structs.replace(settings, attempt=attempt), needs
-    return settings, msgspec.structs.replace(needs, memory_bytes=settings.attempt.memory_bytes)
+    resources = read_resource_request(job.cpus, job.memory, job.gpus)
+    if resources.memory_bytes:
+        attempt = msgspec.structs.replace(settings.attempt, memory_bytes=resources.memory_bytes)
+        return msgspec.structs.replace(settings, attempt=attempt), resources
+    return settings, msgspec.structs.replace(resources, memory_bytes=settings.attempt.memory_bytes)
 
 
 def _sample_cuts(
@@ -401,14 +401,14 @@ def _with_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)
 
 
-def _with_sharing(built: "BuiltJob", options: SubmitOptions, needs: ResourceRequest) -> "BuiltJob":
+def _with_sharing(built: "BuiltJob", options: SubmitOptions, resources: ResourceRequest) -> "BuiltJob":
     """Return the job with its scheduling parameters set."""
     submit = msgspec.structs.replace(
         built.submit,
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
         slots_max=options["slots_max"] or 0,
-        needs=needs,
+        resources=resources,
     )
     return msgspec.structs.replace(built, submit=submit)
 
@@ -417,19 +417,19 @@ def _with_sharing(built: "BuiltJob", options: SubmitOptions, needs: ResourceRequ
 
 
 def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
-    bytes_max = settings.limits.piece_bytes // _SMALL_BLOB_SHARE
+    bytes_max = settings.limits.chunk_bytes // _SMALL_BLOB_SHARE
     return {name: data for name, data in built.blobs.items() if len(data) <= bytes_max}
 
 
 def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
     """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
-    piece_bytes = cluster.settings.limits.piece_bytes
+    chunk_bytes = cluster.settings.limits.chunk_bytes
     large = [name for name in built.blobs if name not in message.blobs]
     missing = cluster.connection.call(HaveBlobs(large), BlobsHeld).missing if large else []
     for name in missing:
         data = built.blobs[name]
-        for offset in range(0, len(data), piece_bytes):
-            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + piece_bytes]), Ack)
+        for offset in range(0, len(data), chunk_bytes):
+            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + chunk_bytes]), Ack)
     return bool(missing)
 
 
@@ -478,6 +478,6 @@ def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
         return False
     holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
     try:
-        return holder.status().state in ENDED and bool(holder.ended(_CLEAN_UP_S, tidy=True))
+        return holder.status().state in ENDED and bool(holder.ended(_CLEAN_UP_S, cleanup=True))
     except (TimeoutError, UnknownJob):
         return False

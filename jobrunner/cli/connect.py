@@ -25,7 +25,7 @@ class ClusterOptions(msgspec.Struct, frozen=True):
     cluster: str | None = None
     directory: Path | None = None
     token_file: Path | None = None
-    reach_timeout_s: float | None = None
+    connect_timeout_s: float | None = None
 
     def arguments(self) -> str:
         """Format these options for a suggested command in a message."""
@@ -103,11 +103,11 @@ def settings_of(where: ClusterOptions, *, config: Path | None, sets: Sequence[st
     from jobrunner.spec.load import load_settings
 
     settings = load_settings(config, sets)
-    if where.reach_timeout_s is None:
+    if where.connect_timeout_s is None:
         return settings
-    if not 0.1 <= where.reach_timeout_s <= 86_400:
-        raise SpecError(f"--reach-timeout: found {where.reach_timeout_s:g}, allowed: seconds from 0.1 to 86400")
-    limits = msgspec.structs.replace(settings.limits, reach_timeout_ms=round(where.reach_timeout_s * 1000))
+    if not 0.1 <= where.connect_timeout_s <= 86_400:
+        raise SpecError(f"--connect-timeout: found {where.connect_timeout_s:g}, allowed: seconds from 0.1 to 86400")
+    limits = msgspec.structs.replace(settings.limits, connect_timeout_ms=round(where.connect_timeout_s * 1000))
     return msgspec.structs.replace(settings, limits=limits)
 
 

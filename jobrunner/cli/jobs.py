@@ -207,7 +207,7 @@ def _cluster_history(client: "Client") -> tuple[object, str]:
     from jobrunner.cli.present import cluster_history_text
     from jobrunner.protocol.cluster import cluster_events_view
 
-    found = client.chronicle()
+    found = client.cluster_history()
     return cluster_events_view(found), cluster_history_text(found)
 
 

@@ -10,7 +10,7 @@ import typer
 
 from jobrunner.api.cluster_connection import HOME
 from jobrunner.cli.connect import ClusterOptions, open_client, settings_of
-from jobrunner.cli.options import ConfigOpt, DirOpt, JsonOpt, ReachOpt, SetOpt, StaleOpt, takes_cluster
+from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
 from jobrunner.errors import SpecError
 
 if TYPE_CHECKING:
@@ -344,7 +344,7 @@ def add(
     ] = None,
     replace: Annotated[int | None, typer.Option("--replace", metavar="N", help="Replace the lost master N.")] = None,
     directory: DirOpt = None,
-    reach_timeout: ReachOpt = None,
+    connect_timeout: ConnectTimeoutOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
     """Add a master or replace a lost one, without downtime.
@@ -364,12 +364,12 @@ def add(
 
     if master_id is not None and replace is not None:
         raise SpecError("--id and --replace: found both, allowed: one of them")
-    home, reach_s = directory or HOME, _reach_s(directory, reach_timeout)
+    home, timeout_s = directory or HOME, _timeout_s(directory, connect_timeout)
     if replace is not None:
-        replace_master(home, replace, reach_s=reach_s, log=_log)
+        replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:
-        add_master(home, master_id, reach_s=reach_s, log=_log)
-    _show(directory, reach_timeout, as_json=as_json)
+        add_master(home, master_id, timeout_s=timeout_s, log=_log)
+    _show(directory, connect_timeout, as_json=as_json)
 
 
 def remove(
@@ -378,7 +378,7 @@ def remove(
         typer.Argument(metavar="ID|MEMBER", help="Master id or member UUID, from `masters list`.", show_default=False),
     ],
     directory: DirOpt = None,
-    reach_timeout: ReachOpt = None,
+    connect_timeout: ConnectTimeoutOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
     """Permanently remove a master and stop its process.
@@ -392,28 +392,28 @@ def remove(
     """
     from jobrunner.cluster.members import remove_master
 
-    remove_master(directory or HOME, which, reach_s=_reach_s(directory, reach_timeout), log=_log)
-    _show(directory, reach_timeout, as_json=as_json)
+    remove_master(directory or HOME, which, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
+    _show(directory, connect_timeout, as_json=as_json)
 
 
 def _log(line: str) -> None:
     print(line, file=sys.stderr)
 
 
-def _reach_s(directory: DirOpt, reach_timeout: ReachOpt) -> float:
+def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
     """Return the timeout for reaching the masters. Raises SpecError if there is no cluster directory."""
     home = directory or HOME
     if not (home / "cluster.json").is_file():
         raise SpecError(f"--dir: no cluster directory {str(home)!r}")
-    where = ClusterOptions(None, home, None, reach_timeout)
-    return settings_of(where, config=home / "cluster.toml", sets=()).limits.reach_timeout_ms / 1000
+    where = ClusterOptions(None, home, None, connect_timeout)
+    return settings_of(where, config=home / "cluster.toml", sets=()).limits.connect_timeout_ms / 1000
 
 
-def _show(directory: DirOpt, reach_timeout: ReachOpt, *, as_json: bool) -> None:
+def _show(directory: DirOpt, connect_timeout: ConnectTimeoutOpt, *, as_json: bool) -> None:
     from jobrunner.cli.present import masters_text, to_json
     from jobrunner.protocol.cluster import cluster_view
 
-    with open_client(ClusterOptions(None, directory or HOME, None, reach_timeout)) as client:
+    with open_client(ClusterOptions(None, directory or HOME, None, connect_timeout)) as client:
         info = client.cluster()
     print(to_json({"masters": cluster_view(info).masters}) if as_json else masters_text(info))
 

@@ -37,9 +37,14 @@ TokenFileOpt = Annotated[
     Path | None,
     typer.Option("--token-file", metavar="FILE", help="File containing the cluster token, if not using --dir."),
 ]
-ReachOpt = Annotated[
+ConnectTimeoutOpt = Annotated[
     float | None,
-    typer.Option("--reach-timeout", metavar="S", help="Exit 3 after S seconds without a response.  [default: 60]"),
+    typer.Option(
+        "--connect-timeout",
+        "--reach-timeout",
+        metavar="S",
+        help="Exit 3 after S seconds without a response.  [default: 60]",
+    ),
 ]
 JobArg = Annotated[
     str,
@@ -60,9 +65,9 @@ def _cluster_options(
     cluster: ClusterOpt = None,
     directory: DirOpt = None,
     token_file: TokenFileOpt = None,
-    reach_timeout: ReachOpt = None,
+    connect_timeout: ConnectTimeoutOpt = None,
 ) -> ClusterOptions:
-    return ClusterOptions(cluster, directory, token_file, reach_timeout)
+    return ClusterOptions(cluster, directory, token_file, connect_timeout)
 
 
 def _job_positionals(

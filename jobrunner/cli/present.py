@@ -168,8 +168,8 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     sharing += [f"at most {_count(status.slots_max, 'slot')}"] if status.slots_max else []
     lines += [f"sharing    {', '.join(sharing)}"] if sharing else []
     if status.lock:
-        lines.append(f"lock       {status.lock.name} at {status.lock.guard}: {status.lock.state}")
-    lines += [f"resources  {status.needs} for each task"] if str(status.needs) else []
+        lines.append(f"lock       {status.lock.name} at {status.lock.lock_service}: {status.lock.state}")
+    lines += [f"resources  {status.resources} for each task"] if str(status.resources) else []
     if status.finished_ms is not None:
         lines.append(f"finished   {rfc3339(status.finished_ms)}")
     for stage in status.stages:

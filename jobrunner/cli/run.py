@@ -18,10 +18,10 @@ from jobrunner.cli.connect import ClusterOptions, open_client, settings_of
 from jobrunner.cli.options import (
     ClusterOpt,
     ConfigOpt,
+    ConnectTimeoutOpt,
     JobArg,
     JobArguments,
     JsonOpt,
-    ReachOpt,
     SetOpt,
     TokenFileOpt,
     takes_cluster,
@@ -52,7 +52,7 @@ def run(
     token_file: TokenFileOpt = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
-    reach_timeout: ReachOpt = None,
+    connect_timeout: ConnectTimeoutOpt = None,
     as_json: JsonOpt = False,
     ray: Annotated[bool, typer.Option("--ray", help="Run the job on the local Ray cluster.")] = False,
     ray_address: Annotated[
@@ -72,7 +72,7 @@ def run(
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
-    where, sets = ClusterOptions(cluster, directory, token_file, reach_timeout), sets or []
+    where, sets = ClusterOptions(cluster, directory, token_file, connect_timeout), sets or []
     has_cluster = bool(cluster or directory or os.environ.get("JOBRUNNER_CLUSTER"))
     launch, prints = select_options(LaunchOptions, arguments.options), "output" not in arguments.options
     if prints:

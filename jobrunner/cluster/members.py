@@ -42,33 +42,33 @@ class Group(msgspec.Struct, frozen=True):
     """A connection to the group of masters."""
 
     masters: MasterClient
-    reach_s: float
+    timeout_s: float
 
     async def members(self) -> list[MasterMember]:
         return await self.call(GetMasters())
 
     async def call(self, message: msgspec.Struct, deadline_s: float | None = None) -> list[MasterMember]:
-        response = await self.masters.call(message, deadline_s=self.reach_s if deadline_s is None else deadline_s)
+        response = await self.masters.call(message, deadline_s=self.timeout_s if deadline_s is None else deadline_s)
         assert isinstance(response, MasterList), response
         return response.masters
 
     async def is_reachable(self, member: str) -> bool:
         """Return True if the leader is in contact with this member."""
-        info = await self.masters.call(GetCluster(), deadline_s=self.reach_s)
+        info = await self.masters.call(GetCluster(), deadline_s=self.timeout_s)
         assert isinstance(info, ClusterInfo), info
         return any(one.member == member and one.role != "down" for one in info.masters)
 
 
 @asynccontextmanager
-async def group_of(cluster: ClusterDir, reach_s: float) -> AsyncIterator[Group]:
+async def group_of(cluster: ClusterDir, timeout_s: float) -> AsyncIterator[Group]:
     masters = masters_of(cluster)
     try:
-        yield Group(masters, reach_s)
+        yield Group(masters, timeout_s)
     finally:
         await masters.close()
 
 
-def add_master(directory: Path, master_id: int | None, *, reach_s: float, log: Log) -> Daemon:
+def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log: Log) -> Daemon:
     """Add a master to the group and return once it is a voter.
 
     If `master_id` is None, resume an interrupted addition, or else use the lowest unused id. Raises SpecError,
@@ -76,7 +76,7 @@ def add_master(directory: Path, master_id: int | None, *, reach_s: float, log: L
     """
 
     async def work(cluster: ClusterDir) -> Daemon:
-        async with group_of(cluster, reach_s) as group:
+        async with group_of(cluster, timeout_s) as group:
             members = await group.members()
             voting = {member.member for member in members if member.votes}
             daemon = _master_to_add(cluster, members, voting, master_id)
@@ -89,14 +89,14 @@ def add_master(directory: Path, master_id: int | None, *, reach_s: float, log: L
         return asyncio.run(work(_read_original(directory)))
 
 
-def replace_master(directory: Path, master_id: int, *, reach_s: float, log: Log) -> Daemon:
+def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Log) -> Daemon:
     """Replace the lost master `master_id` with a new member and directory. Return once the old member is removed.
 
     Raises SpecError if there is no such master or its process is alive, Unavailable, or MemberRefused.
     """
 
     async def work(cluster: ClusterDir) -> Daemon:
-        async with group_of(cluster, reach_s) as group:
+        async with group_of(cluster, timeout_s) as group:
             members = [member for member in await group.members() if member.id == master_id]
             daemon = _daemon_of(cluster, master_id, members)
             lost = [member for member in members if member.member != daemon.member]
@@ -121,14 +121,14 @@ def replace_master(directory: Path, master_id: int, *, reach_s: float, log: Log)
         return asyncio.run(work(_read_original(directory)))
 
 
-def remove_master(directory: Path, which: str, *, reach_s: float, log: Log) -> None:
+def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) -> None:
     """Remove a master, given by id or UUID, from the group. Then stop its process and rename its directory.
 
     Raises SpecError, Unavailable, or MemberRefused if it is the last voter or too few others are reachable.
     """
 
     async def leave(cluster: ClusterDir) -> tuple[str, int]:
-        async with group_of(cluster, reach_s) as group:
+        async with group_of(cluster, timeout_s) as group:
             member, master_id = _find_member(cluster, await group.members(), which)
             await group.call(RemoveMaster(member))
             log(f"master {master_id} (member {member}) is removed")
@@ -164,7 +164,7 @@ def new_member(cluster: ClusterDir, master_id: int, address: str) -> Daemon:
     return daemon
 
 
-def replace_lost_master(cluster: ClusterDir, master_id: int, *, reach_s: float, log: Log) -> None:
+def replace_lost_master(cluster: ClusterDir, master_id: int, *, timeout_s: float, log: Log) -> None:
     """Add the new master `master_id`, wait until it is a voter, and remove the lost member with the same id.
 
     The caller keeps the new master's process running. Idempotent. Raises MemberRefused, or Unavailable if the group is
@@ -172,7 +172,7 @@ def replace_lost_master(cluster: ClusterDir, master_id: int, *, reach_s: float, 
     """
 
     async def work() -> None:
-        async with group_of(cluster, reach_s) as group:
+        async with group_of(cluster, timeout_s) as group:
             daemon = cluster.master(master_id)
             members = await group.members()
             if not any(member.votes and member.member == daemon.member for member in members):
@@ -186,11 +186,11 @@ def replace_lost_master(cluster: ClusterDir, master_id: int, *, reach_s: float, 
     asyncio.run(work())
 
 
-def wait_for_quorum(cluster: ClusterDir, *, reach_s: float) -> None:
+def wait_for_quorum(cluster: ClusterDir, *, timeout_s: float) -> None:
     """Wait for a leader with a quorum. Raises Unavailable or MemberRefused."""
 
     async def work() -> None:
-        async with group_of(cluster, reach_s) as group:
+        async with group_of(cluster, timeout_s) as group:
             await group.members()
 
     asyncio.run(work())

@@ -152,7 +152,7 @@ class OutputCommitter(ABC):
         """Durably publish the winners' files. With no winners, the output is empty.
 
         Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
-        for `publish_tries_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
+        for `publish_attempts_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
         StageGone instead if this host cannot see the job's storage.
         """
 
@@ -238,7 +238,7 @@ class DirectoryCommitter(OutputCommitter):
         self._plan = plan
         self._disk = disk or PosixDisk()
         self._tested = _tested_devices if disk is None else None
-        self._retry = RetryPolicy(plan.output_settings.publish_tries_max, plan.output_settings.retry_ms, sleep)
+        self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
 
     @classmethod
     def supports(cls, url: str) -> bool:
@@ -369,7 +369,7 @@ class ObjectStoreCommitter(OutputCommitter):
         self.paths = StorePaths(output.url, path, plan.job)
         self.store = opened if output.commit == opened.kind else ManifestStore(opened)
         self._plan = plan
-        self._retry = RetryPolicy(plan.output_settings.publish_tries_max, plan.output_settings.retry_ms, sleep)
+        self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
         self._shown = shown_url(output.url)
 
     @classmethod

@@ -1,6 +1,6 @@
 """External locks on job outputs, held in ZooKeeper, etcd or Consul so that other tools can respect them.
 
-    output.guard ─► ExternalLockTable (replicated) ─► the leader's LockHolder ─► lock service
+    output.external_lock ─► ExternalLockTable (replicated) ─► the leader's LockHolder ─► lock service
                                             the job proceeds ◄─ RecordExternalLock ◄─┘
 
 A job's output is set up or published only after the log records that the job holds its lock. The session with the lock

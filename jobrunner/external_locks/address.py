@@ -1,4 +1,4 @@
-"""Parsing and validation of the lock service URL in `output.guard`.
+"""Parsing and validation of the lock service URL in `output.external_lock`.
 
 Example: zookeeper://zk1:2181,zk2:2181/jobs?auth=/etc/jobrunner/zookeeper
 """
@@ -43,21 +43,22 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
     match = _URL.fullmatch(url)
     if "@" in url.partition("?")[0]:
         raise SpecError(
-            "output.guard: found a user or password, allowed: ?auth=FILE, a file on the masters' hosts that holds it"
+            "output.external_lock: found a user or password, allowed: ?auth=FILE, "
+            "a file on the masters' hosts that holds it"
         )
     if match is None or match["kind"] not in _PORTS:
-        raise SpecError(f"output.guard: found {url.partition('?')[0]!r}, allowed: {_ALLOWED}")
+        raise SpecError(f"output.external_lock: found {url.partition('?')[0]!r}, allowed: {_ALLOWED}")
     kind, hosts = match["kind"], []
     for text in match["hosts"].split(","):
         host = _HOST.fullmatch(text)
         if host is None or not 0 < int(host["port"] or 1) < 65_536:
             raise SpecError(
-                f"output.guard: found {text!r}, allowed: HOST or HOST:PORT, with commas if there are several"
+                f"output.external_lock: found {text!r}, allowed: HOST or HOST:PORT, with commas if there are several"
             )
         hosts.append((host["name"].strip("[]"), int(host["port"] or _PORTS[kind])))
     path = (match["path"] or "").rstrip("/")
     if "//" in path or _CONTROL.search(path) or {".", ".."} & {*path.split("/")}:
-        raise SpecError(f"output.guard: found the path {path!r}, allowed: names with one / between them")
+        raise SpecError(f"output.external_lock: found the path {path!r}, allowed: names with one / between them")
     return ExternalLockAddress(
         kind, f"{kind}://{match['hosts']}", tuple(hosts), path, _options(kind, match["options"] or "")
     )
@@ -69,15 +70,15 @@ def _options(kind: str, text: str) -> dict[str, str]:
         name, _, value = part.partition("=")
         if name == "recipe" and kind == "zookeeper":
             if value not in _RECIPES:
-                raise SpecError(f"output.guard: found recipe={value}, allowed: {' or '.join(_RECIPES)}")
+                raise SpecError(f"output.external_lock: found recipe={value}, allowed: {' or '.join(_RECIPES)}")
         elif name not in _OPTIONS:
             allowed = (*_OPTIONS, "recipe") if kind == "zookeeper" else _OPTIONS
-            raise SpecError(f"output.guard: found the option {name!r}, allowed: {', '.join(allowed)}")
+            raise SpecError(f"output.external_lock: found the option {name!r}, allowed: {', '.join(allowed)}")
         elif not value.startswith("/"):
-            raise SpecError(f"output.guard: found {name}={value}, allowed: the absolute path of a file")
+            raise SpecError(f"output.external_lock: found {name}={value}, allowed: the absolute path of a file")
         options[name] = value
     if ("cert" in options) != ("key" in options) or ("cert" in options and "ca" not in options):
-        raise SpecError("output.guard: found only some of ca, cert and key, allowed: ca alone, or all three")
+        raise SpecError("output.external_lock: found only some of ca, cert and key, allowed: ca alone, or all three")
     return options
 
 
@@ -85,9 +86,9 @@ def check_external_lock(url: str, output: str) -> None:
     """Check that this process is able to request the external lock for `output`. Raises SpecError."""
     address = parse_external_lock(url)
     if _CONTROL.search(output):
-        raise SpecError(f"output.guard: found the output {output!r}, allowed: names without control characters")
+        raise SpecError(f"output.external_lock: found the output {output!r}, allowed: names without control characters")
     if find_spec(_LIBRARIES[address.kind]) is None:
         raise SpecError(
-            f"output.guard: {address.kind}:// needs a library that is not installed where the masters run: "
+            f"output.external_lock: {address.kind}:// needs a library that is not installed where the masters run: "
             f"pip install 'jobrunner[{address.kind}]'"
         )

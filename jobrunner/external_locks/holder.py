@@ -52,11 +52,11 @@ class LockHolder:
 
     def __init__(
         self,
-        guard: str,
+        lock_service: str,
         report: Callable[[ExternalLockReport], None],
         open_session: Callable[[ExternalLockAddress, str], ExternalSession] = open_session,
     ) -> None:
-        self._address = parse_external_lock(guard)
+        self._address = parse_external_lock(lock_service)
         self._report, self._open = report, open_session
         self._session: ExternalSession | None = None
         self._wanted: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})

@@ -23,7 +23,7 @@ class ExternalLockState(StrEnum):
 class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
     """The external lock on a job's output."""
 
-    guard: str  # URL of the lock service.
+    lock_service: str  # URL of the lock service.
     output: str
     since_ms: int  # When the job acquired the lock or started waiting for it.
     state: ExternalLockState = ExternalLockState.WAITING
@@ -53,8 +53,8 @@ class ExternalLockTable(msgspec.Struct, array_like=True):
     locks: dict[JobId, ExternalLock] = {}  # In submission order.
     version: int = 0  # Incremented on every change.
 
-    def of(self, guard: str) -> dict[JobId, ExternalLock]:
-        return {job: lock for job, lock in self.locks.items() if lock.guard == guard}
+    def of(self, lock_service: str) -> dict[JobId, ExternalLock]:
+        return {job: lock for job, lock in self.locks.items() if lock.lock_service == lock_service}
 
     def put(self, job: JobId, lock: ExternalLock) -> None:
         self.locks[job] = lock
@@ -69,11 +69,11 @@ class ExternalLockTable(msgspec.Struct, array_like=True):
         del self.locks[job]
         self.version += 1
 
-    def begin_session(self, guard: str, session: str) -> None:
+    def begin_session(self, lock_service: str, session: str) -> None:
         """Set the session for a lock service, or clear it if `session` is ""."""
-        self.sessions.pop(guard, None)
+        self.sessions.pop(lock_service, None)
         if session:
-            self.sessions[guard] = session
+            self.sessions[lock_service] = session
         self.version += 1
 
     def is_change(self, response: ExternalLockResponse) -> bool:

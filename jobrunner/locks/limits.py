@@ -14,7 +14,7 @@ class LockLimits(msgspec.Struct, frozen=True, array_like=True):
     """The settings that decide whether an operation is refused."""
 
     sessions_max: int = _DEFAULT.sessions_max
-    unanswered_max: int = _DEFAULT.unanswered_max
+    unacknowledged_max: int = _DEFAULT.unacknowledged_max
     locks_max: int = _DEFAULT.locks_max
     waiters_max: int = _DEFAULT.waiters_max
     name_bytes_max: int = _DEFAULT.name_bytes_max

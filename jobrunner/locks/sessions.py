@@ -179,8 +179,8 @@ class ClientTable:
         if sequence < session.lowest:
             raise Refused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
         known = session.responses.get(sequence)
-        if known is None and len(session.responses) >= limits.unanswered_max:
-            raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests: locks.unanswered_max")
+        if known is None and len(session.responses) >= limits.unacknowledged_max:
+            raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests: locks.unacknowledged_max")
         return known
 
     def save_response(self, id: ClientId, sequence: int, response: AnyOutcome) -> None:

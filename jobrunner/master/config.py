@@ -8,7 +8,7 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.core.interfaces import RaftSettings
 from jobrunner.spec.settings import Settings
 
-_SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_piece_bytes")
+_SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_chunk_bytes")
 _AROUND_BYTES = 1024  # Size of a Raft message, excluding its entries or snapshot chunk.
 
 

@@ -51,7 +51,7 @@ Key = tuple[JobId, str, str]  # (job, sink, event) of a notification.
 class NotificationSender:
     """Delivery loop that runs until `run` is cancelled or `leads` returns False.
 
-    `ask` executes a client request on the master. `record` writes a delivery result to the log and may raise NotLeader.
+    `execute` runs a request on the master. `record` writes a delivery result to the log and may raise NotLeader.
     """
 
     def __init__(
@@ -60,12 +60,12 @@ class NotificationSender:
         *,
         outbox: Callable[[], NotificationOutbox],
         leads: Callable[[], bool],
-        ask: Callable[[msgspec.Struct], Awaitable[msgspec.Struct]],
+        execute: Callable[[msgspec.Struct], Awaitable[msgspec.Struct]],
         record: Callable[[Notification, str], Awaitable[None]],
         now: Callable[[], float],
     ) -> None:
         self._sinks, self._outbox, self._leads = sinks, outbox, leads
-        self._ask, self._record, self._now = ask, record, now
+        self._execute, self._record, self._now = execute, record, now
         self._due: dict[Key, float] = {}
         self._sending: dict[tuple[JobId, str], asyncio.Task[None]] = {}
 
@@ -159,11 +159,11 @@ class NotificationSender:
         self, notification: Notification, sink: SinkSection, secret: str
     ) -> tuple[bytes, dict[str, str]]:
         """Return the request body and headers."""
-        status = await self._ask(GetJob(notification.job, stale=True))
+        status = await self._execute(GetJob(notification.job, stale=True))
         assert isinstance(status, JobStatus)
         headers = {"Content-Type": "application/json"}
         if sink.kind == "webhook":
-            body = webhook.webhook_body(notification, status, sink.page)
+            body = webhook.webhook_body(notification, status, sink.ui_url)
             id, seconds = webhook.webhook_id(notification), int(time.time())
             headers |= {"webhook-id": id, "webhook-timestamp": str(seconds)}
             if secret:
@@ -181,13 +181,13 @@ class NotificationSender:
         builder = TraceBuilder()
         for stage in status.stages:
             for offset in range(0, stage.tasks, COLUMN_ROWS_MAX):
-                columns = await self._ask(GetColumns(status.id, stage.name, offset, stale=True))
+                columns = await self._execute(GetColumns(status.id, stage.name, offset, stale=True))
                 assert isinstance(columns, TaskColumns)
                 await asyncio.to_thread(builder.add, columns)
         failed: list[AttemptInfo] = []
         after: str | None = ""
         while after is not None:
-            page = await self._ask(GetAttempts(status.id, failed_only=True, after=after))
+            page = await self._execute(GetAttempts(status.id, failed_only=True, after=after))
             assert isinstance(page, AttemptList)
             failed += page.attempts
             after = page.next or None

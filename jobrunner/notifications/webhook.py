@@ -33,9 +33,9 @@ def webhook_id(notification: Notification) -> str:
     return f"{notification.job}-{notification.event}"
 
 
-def webhook_body(notification: Notification, status: JobStatus, page: str) -> bytes:
-    """Return the JSON payload. `page` is the base URL of the web UI, or ""."""
-    url = f"{page.rstrip('/')}/?job={notification.job}" if page else None
+def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> bytes:
+    """Return the JSON payload. `ui_url` is the base URL of the web UI, or ""."""
+    url = f"{ui_url.rstrip('/')}/?job={notification.job}" if ui_url else None
     view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
     webhook = Webhook(
         f"job.{notification.event}", rfc3339(notification.at_ms), summary_line(notification, status), url, view

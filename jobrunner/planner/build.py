@@ -103,7 +103,7 @@ def _pieces(sizes: Sequence[int], split_bytes: int, uncut: Container[int]) -> It
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUFFER_BYTES_MIN = 65_536
-_EXTRAS_MIN = 10
+_SPECULATIVE_MIN = 10
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 
 
@@ -164,7 +164,7 @@ def build_job(
         plan=blob_hash(plan_blob),
         code=plan.code,
         stages=[stage.spec for stage in plan.stages],
-        faults_max=settings.attempt.faults_max,
+        failures_max=settings.attempt.failures_max,
         submitted_ms=submitted_ms,
         user=user,
         not_promised=tuple(plan.output.not_promised),
@@ -172,9 +172,9 @@ def build_job(
         bad_records_max=plan.input.bad_records_max if plan.input.skips_bad_records else 0,
         params=shown_params or {},
         command=command,
-        extras_max=_extras_max(settings, sum(stage.tasks for stage in plan.stages)),
+        speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
-        guard=settings.output.guard,
+        lock_service=settings.output.external_lock,
         hosts=_host_rules(plan, settings),
     )
     return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit)
@@ -194,10 +194,10 @@ def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
     return HostRules(plan.input_paths, attempt.losses_max, attempt.access_timeout_ms, settings.output.commit_timeout_ms)
 
 
-def _extras_max(settings: Settings, tasks: int) -> int:
+def _speculative_max(settings: Settings, tasks: int) -> int:
     """Return how many speculative attempts the job may start."""
     percent = settings.attempt.speculation_percent
-    return max(_EXTRAS_MIN, tasks * percent // 100) if percent else 0
+    return max(_SPECULATIVE_MIN, tasks * percent // 100) if percent else 0
 
 
 def build_plan(

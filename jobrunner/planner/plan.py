@@ -219,7 +219,10 @@ def decode_plan(data: bytes) -> JobPlan:
 
 def _upgrade_settings(fields: dict[str, Any]) -> None:
     """Convert a plan that has single settings instead of their sections."""
-    fields["output_settings"] = {name: fields.pop(name) for name in ("publish_tries_max", "retry_ms")}
+    fields["output_settings"] = {
+        "publish_attempts_max": fields.pop("publish_tries_max"),
+        "retry_ms": fields.pop("retry_ms"),
+    }
     fields["storage"] = {"config_dir": fields.pop("storage_config_dir", "")}
 
 

@@ -166,7 +166,16 @@ class HostRules(Value, frozen=True):
 _DEFAULT_RULES = HostRules()
 
 
-class SubmitJob(Message, frozen=True):
+class SubmitJob(
+    Message,
+    frozen=True,
+    rename={
+        "failures_max": "faults_max",
+        "resources": "needs",
+        "speculative_max": "extras_max",
+        "lock_service": "guard",
+    },
+):
     """Submit a job whose blobs are already stored. Idempotent."""
 
     job: JobId
@@ -175,7 +184,7 @@ class SubmitJob(Message, frozen=True):
     plan: Hash
     code: Hash
     stages: list[StageSpec]
-    faults_max: Positive
+    failures_max: Positive
     submitted_ms: int  # The client's Unix time. For display only.
     user: str = ""
     attempts_kept_max: Positive = 1000
@@ -188,10 +197,10 @@ class SubmitJob(Message, frozen=True):
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
     slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
-    needs: ResourceRequest = ResourceRequest()  # Applies to each map, merge and reduce task.
-    extras_max: Natural = 10  # Limit on speculative attempts.
+    resources: ResourceRequest = ResourceRequest()  # Applies to each map, merge and reduce task.
+    speculative_max: Natural = 10  # Limit on speculative attempts.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
-    guard: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
+    lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
 
     @property
@@ -288,11 +297,11 @@ class JobAhead(Value, frozen=True):
     slots: int
 
 
-class ExternalLockStatus(Value, frozen=True):
+class ExternalLockStatus(Value, frozen=True, rename={"lock_service": "guard"}):
     """Status of the external lock that excludes other tools from a job's output."""
 
     name: str  # In the form that the lock service's own tools accept.
-    guard: str  # "etcd://host:2379"
+    lock_service: str  # "etcd://host:2379"
     state: str  # waiting, held, or in doubt.
     since_ms: int  # When the job entered the locked or unlocked state.
 
@@ -314,7 +323,7 @@ class ExcludedWorker(Value, frozen=True):
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 
-class JobStatus(Message, frozen=True, omit_defaults=True):
+class JobStatus(Message, frozen=True, omit_defaults=True, rename={"resources": "needs", "undelivered": "untold"}):
     """The status of a job. `cleaned_up` is true once all its temporary files are deleted."""
 
     id: JobId
@@ -339,11 +348,11 @@ class JobStatus(Message, frozen=True, omit_defaults=True):
     slots_max: int = 0
     waiting_since_ms: int | None = None  # None while the job makes progress.
     waiting_behind: str = ""  # The holder of the resource that the job is waiting for.
-    needs: ResourceRequest = ResourceRequest()
+    resources: ResourceRequest = ResourceRequest()
     sources: tuple[str, ...] = ()  # As in SubmitJob.
     written: OutputTotals = OutputTotals()
     ahead: tuple[JobAhead, ...] = ()  # Up to 3 jobs, by descending slot count. Empty once this job has a slot.
-    untold: tuple[str, ...] = ()  # Sinks with undelivered notifications for this job.
+    undelivered: tuple[str, ...] = ()  # Sinks with undelivered notifications for this job.
     left_ms: tuple[int, int] | None = None  # Estimated range of the remaining time. None: unknown.
     lock: ExternalLockStatus | None = None  # None: no external lock is configured, or it was released.
     excluded: tuple[ExcludedWorker, ...] = ()

@@ -172,7 +172,7 @@ _ATTEMPT_KEYS = ("started", "failed", "lost", "superseded")  # Always present, e
 
 
 def job_view(status: JobStatus) -> JobView:
-    resources = _resource_request_view(status.needs)
+    resources = _resource_request_view(status.resources)
     return JobView(
         id=status.id,
         name=status.name,
@@ -216,7 +216,7 @@ def job_view(status: JobStatus) -> JobView:
 def _lock_view(lock: ExternalLockStatus | None) -> ExternalLockView | None:
     if lock is None:
         return None
-    return ExternalLockView(lock.name, lock.guard, lock.state, rfc3339(lock.since_ms), guard=lock.guard)
+    return ExternalLockView(lock.name, lock.lock_service, lock.state, rfc3339(lock.since_ms), guard=lock.lock_service)
 
 
 def _time(unix_ms: int | None) -> str | None:
@@ -244,8 +244,8 @@ def _skew_view(skew: JobSkew) -> SkewView:
     return SkewView(skew.usual_bytes, skew.partitions, [KeyView(key.key, key.rows) for key in skew.keys])
 
 
-def _resource_request_view(needs: ResourceRequest) -> ResourceRequestView:
-    return ResourceRequestView(needs.milli_cpus / 1000 or None, needs.memory_bytes or None, needs.gpus)
+def _resource_request_view(request: ResourceRequest) -> ResourceRequestView:
+    return ResourceRequestView(request.milli_cpus / 1000 or None, request.memory_bytes or None, request.gpus)
 
 
 # --- attempts, history and output ------------------------------------------------------------------------------------

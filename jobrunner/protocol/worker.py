@@ -37,11 +37,11 @@ class RegisterWorker(Message, frozen=True):
     capacity: Capacity = Capacity()
 
 
-class Registered(Message, frozen=True):
+class Registered(Message, frozen=True, rename={"heartbeat_ms": "beat_ms"}):
     session: SessionId
     epoch: Epoch
     ttl_ms: int
-    beat_ms: int
+    heartbeat_ms: int
 
 
 class HeldAttempt(Value, frozen=True, omit_defaults=True):
@@ -63,9 +63,9 @@ class WorkerHeartbeat(Message, frozen=True):
     load: WorkerLoad | None = None  # Only in some heartbeats.
 
 
-class WorkerHeartbeatAck(Message, frozen=True):
+class WorkerHeartbeatAck(Message, frozen=True, rename={"heartbeat_ms": "beat_ms"}):
     epoch: Epoch
-    beat_ms: int = 0  # Interval until the next heartbeat. 0: unchanged.
+    heartbeat_ms: int = 0  # Interval until the next heartbeat. 0: unchanged.
 
 
 class LeaveCluster(Message, frozen=True):

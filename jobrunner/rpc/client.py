@@ -143,13 +143,13 @@ class MasterClient:
         """Send `message` to the leader and return the reply.
 
         `timeout_s` limits each attempt (default: limits.call_timeout_ms) and `deadline_s` the whole call (default:
-        limits.reach_timeout_ms). Unavailable is retried. If `idempotent` is False, Unknown is raised instead of
+        limits.connect_timeout_ms). Unavailable is retried. If `idempotent` is False, Unknown is raised instead of
         resending a request that may have been executed.
 
         Raises Unavailable, Unknown, SpecError, Denied (by every master), or the error that the leader raised.
         """
         limits = self._settings.limits
-        deadline_s = limits.reach_timeout_ms / 1000 if deadline_s is None else deadline_s
+        deadline_s = limits.connect_timeout_ms / 1000 if deadline_s is None else deadline_s
         timeout_s = limits.call_timeout_ms / 1000 if timeout_s is None else timeout_s
         search = _LeaderSearch(self._clock.now() + deadline_s, self._rng)
         while (left_s := search.deadline - self._clock.now()) > 0:
@@ -179,7 +179,7 @@ class MasterClient:
     async def _attempt(
         self, connection: Connection, message: msgspec.Struct, timeout_s: float, search: _LeaderSearch
     ) -> msgspec.Struct:
-        call, future = connection.ask(message, timeout_s=timeout_s)
+        call, future = connection.send_request(message, timeout_s=timeout_s)
         self._attempts[future] = _Attempt(connection, self._tick)
         try:
             return await future

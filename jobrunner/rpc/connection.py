@@ -208,7 +208,9 @@ class Connection:
         self._flush()
         return True
 
-    def ask(self, message: msgspec.Struct | bytes, *, timeout_s: float) -> "tuple[int, asyncio.Future[msgspec.Struct]]":
+    def send_request(
+        self, message: msgspec.Struct | bytes, *, timeout_s: float
+    ) -> "tuple[int, asyncio.Future[msgspec.Struct]]":
         """Send a request. Return its id (for `forget`) and a future for the reply. Raises the same errors as `call`."""
         if not self._open:
             raise Unavailable(f"the connection to {self.peer} is closed")
@@ -229,7 +231,7 @@ class Connection:
         Raises Unavailable if it was not sent, Unknown on a disconnect or timeout after it was sent, SpecError if it
         does not fit in a frame, or the error that the peer raised.
         """
-        call, future = self.ask(message, timeout_s=timeout_s)
+        call, future = self.send_request(message, timeout_s=timeout_s)
         try:
             return await future
         finally:

@@ -266,7 +266,7 @@ def _peer_address(request: web.Request) -> str:
 class WebHandler(Protocol):
     """Handler for HTTP requests from browsers and API clients."""
 
-    async def answer(self, request: web.Request) -> web.StreamResponse: ...
+    async def handle(self, request: web.Request) -> web.StreamResponse: ...
     async def close(self) -> None: ...
 
 
@@ -291,7 +291,7 @@ class LazyHandler(Generic[Host]):
 
     async def __call__(self, request: web.Request) -> web.StreamResponse:
         handler = await asyncio.shield(self.begin())  # One cancelled request must not cancel the shared load.
-        return await handler.answer(request)
+        return await handler.handle(request)
 
     async def _make(self) -> WebHandler:
         # Import in a thread: blocking the loop for that long would trigger an election.

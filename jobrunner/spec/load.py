@@ -16,7 +16,15 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.named_sections import merge_queues, merge_sinks
-from jobrunner.spec.setting_keys import NAMED_TABLES, Key, describe_wrong_key, keys, nearest, sections
+from jobrunner.spec.setting_keys import (
+    NAMED_TABLES,
+    Key,
+    describe_wrong_key,
+    keys,
+    nearest,
+    sections,
+    with_current_names,
+)
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -88,9 +96,8 @@ def _from_flags(sets: Sequence[str], origins: dict[str, str]) -> _Layer:
         if not (equals and dot and section and name):
             raise SpecError(f"--set: found {text!r}, allowed: section.key=value, e.g. input.split_bytes=1000000")
         layer.setdefault(section, {})[name] = value.strip()
-        origins.setdefault(section, f"--set {path.strip()}")
-        origins.setdefault(f"{section}.{name}", f"--set {path.strip()}")
-    return layer
+        _record_origin(origins, section, name, f"--set {path.strip()}")
+    return with_current_names(layer, "--set")
 
 
 def _from_environment(environ: Mapping[str, str], origins: dict[str, str]) -> _Layer:
@@ -103,9 +110,8 @@ def _from_environment(environ: Mapping[str, str], origins: dict[str, str]) -> _L
         if section in NAMED_TABLES:
             name = name.replace("__", ".")  # As in --set queues.etl.share=0.5
         layer.setdefault(section, {})[name] = value
-        origins.setdefault(section, f"environment {variable}")
-        origins.setdefault(f"{section}.{name}", f"environment {variable}")
-    return layer
+        _record_origin(origins, section, name, f"environment {variable}")
+    return with_current_names(layer, "environment")
 
 
 def _from_file(file: Path | None, origins: dict[str, str]) -> _Layer:
@@ -120,8 +126,14 @@ def _from_file(file: Path | None, origins: dict[str, str]) -> _Layer:
     for section, members in layer.items():
         origins.setdefault(section, str(file))
         for name in members if isinstance(members, dict) else ():
-            origins.setdefault(f"{section}.{name}", str(file))
-    return layer
+            _record_origin(origins, section, name, str(file))
+    return with_current_names(layer, str(file))
+
+
+def _record_origin(origins: dict[str, str], section: str, name: str, origin: str) -> None:
+    (current,) = with_current_names({section: {name: None}}, origin)[section]
+    origins.setdefault(section, origin)
+    origins.setdefault(f"{section}.{current}", origin)
 
 
 def _validate(layers: list[_Layer], origins: dict[str, str]) -> Settings:

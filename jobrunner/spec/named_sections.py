@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.setting_keys import check_name, merge_tables, shown_value
+from jobrunner.spec.setting_keys import check_name, merge_tables, shown_value, stored_name
 from jobrunner.spec.settings import NotificationEvent, QueueSection, SinkSection
 
 CONF_EXAMPLE = """\
@@ -76,7 +76,7 @@ SINKS_EXAMPLE = """\
 #   url = "https://example.com/jobs"
 #   secret_file = "/etc/jobrunner/oncall" # on every master: signs webhooks; a bearer token for other kinds
 #   on = ["failed", "killed"]             # any of running, committed, failed, killed; default: the last three
-#   page = "https://jobs.example.com"     # base URL of the web UI, for job links in webhooks
+#   ui_url = "https://jobs.example.com"   # base URL of the web UI, for job links in webhooks
 #   namespace = "jobrunner"               # job namespace for openlineage
 """
 _ENDS: tuple[NotificationEvent, ...] = ("committed", "failed", "killed")
@@ -86,7 +86,7 @@ _SINK_KEYS = {
     "secret_file": "the path of a file on every master",
     "on": f"a list of {', '.join(get_args(NotificationEvent))}",
     "namespace": "text",
-    "page": "the URL of the web UI",
+    "ui_url": "the URL of the web UI",
 }
 
 
@@ -136,7 +136,7 @@ def sinks_toml(sinks: Mapping[str, SinkSection]) -> str:
     """Format the sinks as TOML tables."""
     tables = []
     for name, sink in sinks.items():
-        rows = [f"{key} = {json.dumps(value)}".replace("\x7f", "\\u007f")
+        rows = [f"{stored_name('notify', key)} = {json.dumps(value)}".replace("\x7f", "\\u007f")
                 for key, value in msgspec.to_builtins(sink).items()]  # fmt: skip
         tables.append("\n".join([f"\n[notify.{name}]", *rows, ""]))
     return "".join(tables)

@@ -96,7 +96,7 @@ class RaftSection(Section, frozen=True):
         ),
     ] = 4_194_304
     snapshot_entries: Annotated[int, about("entries applied between snapshots", ge=10)] = 100_000
-    snapshot_piece_bytes: Annotated[
+    snapshot_chunk_bytes: Annotated[
         int, about("chunk size for sending a snapshot to a follower", unit="bytes", ge=4096, le=786_432)
     ] = 262_144
     trailing_entries: Annotated[
@@ -115,9 +115,9 @@ class RaftSection(Section, frozen=True):
 
 class SessionSection(Section, frozen=True):
     ttl_ms: Annotated[int, about("time without a heartbeat after which a worker is lost", unit="ms", ge=200)] = 5_000
-    beat_ms: Annotated[int, about("worker heartbeat interval in a small cluster", unit="ms", ge=20)] = 1_000
-    beats_per_s_max: Annotated[
-        int, about("cluster-wide heartbeat rate; above it, beat_ms and ttl_ms are scaled up", ge=1)
+    heartbeat_ms: Annotated[int, about("worker heartbeat interval in a small cluster", unit="ms", ge=20)] = 1_000
+    heartbeats_per_s_max: Annotated[
+        int, about("cluster-wide heartbeat rate; above it, heartbeat_ms and ttl_ms are scaled up", ge=1)
     ] = 2_000
     beacon_ms: Annotated[
         int, about("interval of the leader's announcements to clients and workers", unit="ms", ge=20)
@@ -125,7 +125,7 @@ class SessionSection(Section, frozen=True):
 
 
 class AttemptSection(Section, frozen=True, kw_only=True):
-    faults_max: Annotated[int, about("failed attempts caused by one task before the job fails", ge=1)] = 4
+    failures_max: Annotated[int, about("failed attempts caused by one task before the job fails", ge=1)] = 4
     losses_max: Annotated[int, about("workers lost unexpectedly while running one task before the job fails", ge=1)] = 8
     access_timeout_ms: Annotated[
         int,
@@ -260,7 +260,7 @@ class InputSection(Section, frozen=True, kw_only=True):
 
 
 class OutputSection(Section, frozen=True):
-    publish_tries_max: Annotated[int, about("attempts to publish the output after transient errors", ge=1)] = 10
+    publish_attempts_max: Annotated[int, about("attempts to publish the output after transient errors", ge=1)] = 10
     retry_ms: Annotated[int, about("delay between publish attempts", unit="ms", ge=1)] = 500
     commit_timeout_ms: Annotated[
         int,
@@ -274,7 +274,7 @@ class OutputSection(Section, frozen=True):
         Literal["none", "gzip", "zstd"],
         about("compression of line-based output (text, csv, jsonl); adds the suffix .gz or .zst"),
     ] = "none"
-    guard: Annotated[
+    external_lock: Annotated[
         str,
         about(
             "lock service in which a job locks its output against external tools: zookeeper://host:port/path, "
@@ -366,7 +366,7 @@ class SinkSection(Section, frozen=True):
     secret_file: str = ""
     on: tuple[NotificationEvent, ...] = ()  # Empty: the default for `kind`.
     namespace: str = "jobrunner"
-    page: str = ""
+    ui_url: str = ""
 
 
 class LocksSection(Section, frozen=True):
@@ -381,7 +381,7 @@ class LocksSection(Section, frozen=True):
     ttl_ms_max: Annotated[int, about("maximum TTL that a client may request", unit="ms", ge=1_000)] = 3_600_000
     delay_ms_max: Annotated[int, about("maximum lock delay that a client may request", unit="ms", ge=0)] = 60_000
     sessions_max: Annotated[int, about("open client sessions", ge=1)] = 10_000
-    unanswered_max: Annotated[int, about("unacknowledged responses per session", ge=1)] = 1_024
+    unacknowledged_max: Annotated[int, about("unacknowledged responses per session", ge=1)] = 1_024
     locks_max: Annotated[int, about("locks that are held, awaited or in their lock delay", ge=1)] = 100_000
     waiters_max: Annotated[int, about("length of one lock's wait queue", ge=1)] = 1_000
     name_bytes_max: Annotated[
@@ -424,7 +424,7 @@ class RaySection(Section, frozen=True):
         about("interval at which the autoscaler polls the masters' queue and Ray's draining nodes", unit="ms", ge=100),
     ] = 2_000
     idle_ms: Annotated[int, about("idle time after which a worker is removed", unit="ms", ge=0)] = 60_000
-    leave_ms: Annotated[
+    drain_margin_ms: Annotated[
         int, about("how long before a draining node's deadline its worker stops, even if busy", unit="ms", ge=0)
     ] = 5_000
     reconnect_timeout_s: Annotated[
@@ -455,7 +455,7 @@ class WebSection(Section, frozen=True):
 
 class LimitsSection(Section, frozen=True):
     frame_bytes_max: Annotated[int, about("largest message between processes", unit="bytes", ge=65_536)] = 1_048_576
-    piece_bytes: Annotated[int, about("size of a blob chunk in one log entry", unit="bytes", ge=4096)] = 262_144
+    chunk_bytes: Annotated[int, about("size of a blob chunk in one log entry", unit="bytes", ge=4096)] = 262_144
     job_bytes_max: Annotated[
         int, about("total size of one job's code, files and plan stored on the masters", unit="bytes", ge=65_536)
     ] = 4_194_304
@@ -468,7 +468,9 @@ class LimitsSection(Section, frozen=True):
         1_000
     )
     calls_max: Annotated[int, about("outstanding calls per connection", ge=16)] = 4_096
-    reach_timeout_ms: Annotated[int, about("how long a client tries to reach the cluster", unit="ms", ge=100)] = 60_000
+    connect_timeout_ms: Annotated[int, about("how long a client tries to reach the cluster", unit="ms", ge=100)] = (
+        60_000
+    )
     call_timeout_ms: Annotated[
         int, about("timeout of one RPC, and of authenticating a new connection", unit="ms", ge=100)
     ] = 10_000

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from jobrunner.api.client import Client
+from jobrunner.api.handle import old_keywords
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
 from jobrunner.errors import Unavailable
@@ -136,9 +137,10 @@ class LocalCluster:
         """Kill a worker and its running tasks with SIGKILL. Return its pid."""
         return self._send(self.workers[number], signal.SIGKILL)
 
-    def kill_master(self, slot: int) -> int:
-        """Kill the master with id `slot` with SIGKILL. Return its pid."""
-        return self._send(self.cluster.master(slot), signal.SIGKILL)
+    @old_keywords(slot="master_id")
+    def kill_master(self, master_id: int) -> int:
+        """Kill a master with SIGKILL. Return its pid."""
+        return self._send(self.cluster.master(master_id), signal.SIGKILL)
 
     def kill_leader(self) -> int:
         """Kill the leader with SIGKILL. Return its master id."""

@@ -91,7 +91,7 @@ class App:
         self._busy = asyncio.Semaphore(BUSY_MAX)
         self._shared = ResponseCache(source.index)
 
-    async def answer(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+    async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Handle a request, converting errors to problem responses."""
         routes, values = TABLE.find(request.path.removeprefix(API)) if request.path.startswith(f"{API}/") else ({}, {})
         if not routes:

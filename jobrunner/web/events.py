@@ -101,11 +101,11 @@ STREAMS = EventStreams()
 
 async def batch_after(source: Source, job: JobId | None, last: EventBatch) -> EventBatch:
     """Return the batch following `last`. Raises UnknownJob or Unavailable."""
-    changes = await source.ask(GetChanges(last.index))
+    changes = await source.call(GetChanges(last.index))
     assert isinstance(changes, Changes)
     events, seen = [Event(kind, _json(data)) for kind, data in events_of(changes, job)], last.seen
     while job is not None and events:
-        history = await source.ask(GetHistory(job, after=seen, stale=True))
+        history = await source.call(GetHistory(job, after=seen, stale=True))
         assert isinstance(history, JobHistory)
         if history.events:
             events.append(Event("history", _json({"events": history_view(job, history).events})))

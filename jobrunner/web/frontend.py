@@ -65,7 +65,7 @@ class FrontEnd:
         self._health = health
         self._files: Mapping[str, StaticFile] | None = None if has_page else {}
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def handle(self, request: web.Request) -> web.StreamResponse:
         try:
             response = await self._dispatch(request)
         except Denied as error:
@@ -147,7 +147,7 @@ class UiServer:
         """Listen and return "host:port". Port 0 picks a free port; see `bind` for `shared`. Raises SpecError."""
         sock = bind(host, port, shared=shared)
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", self._frontend.answer)
+        app.router.add_route("*", "/{path:.*}", self._frontend.handle)
         self._runner = web.AppRunner(
             app, access_log=None, handle_signals=False, shutdown_timeout=_CLOSE_S, logger=http_logger
         )

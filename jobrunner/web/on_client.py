@@ -24,7 +24,7 @@ class ClientSource:
         self.masters = connect_masters(addresses, cluster_id=cluster_id, cluster_token=cluster_token, settings=settings)
         self.http = self.masters.session
 
-    async def ask(self, message: Message) -> Message:
+    async def call(self, message: Message) -> Message:
         response = await self.masters.call(message, deadline_s=_RESPONSE_TIMEOUT_S, timeout_s=_RESPONSE_TIMEOUT_S)
         assert isinstance(response, Message)
         return response
@@ -36,7 +36,7 @@ class ClientSource:
         """Return the workers that can read worker.logs_url."""
         if not self.settings.worker.logs_url:
             return []
-        cluster = await self.ask(GetCluster(stale=True))
+        cluster = await self.call(GetCluster(stale=True))
         assert isinstance(cluster, ClusterInfo)
         return [worker.address for worker in cluster.workers if worker.state != "lost"]
 
@@ -57,7 +57,7 @@ async def serve_ui(source: ClientSource, caller: Caller, *, port: int, ticket_s:
         cluster_id=secrets.token_hex(4), cluster_token=secrets.token_hex(32), host_names=(), generation=generation
     )
     frontend = FrontEnd(
-        authorizer, App(source).answer, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
+        authorizer, App(source).handle, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
     )
     server = UiServer(frontend)
     address = await server.start("127.0.0.1", port)

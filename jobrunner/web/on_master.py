@@ -29,7 +29,7 @@ class MasterSource:
         self._parts = parts
         self._leader: MasterClient | None = None
 
-    async def ask(self, message: Message) -> Message:
+    async def call(self, message: Message) -> Message:
         if isinstance(message, GetCluster) and self._follows():  # Only the leader knows the workers' health.
             try:
                 return await self._call_leader(GetCluster())
@@ -99,13 +99,13 @@ class MasterWebHandler:
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
         self._team = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        return await self._frontend.answer(request)
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        return await self._frontend.handle(request)
 
     async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         if request.path == METRICS and request.method in READS:
             return await metrics_response(request, await master_metrics(self._parts, self._app.times))
-        return await self._app.answer(request, caller)
+        return await self._app.handle(request, caller)
 
     async def _generation(self, user: str) -> int:
         """Return the generation of a user's tokens from this master's local state."""

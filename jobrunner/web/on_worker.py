@@ -72,8 +72,8 @@ class WorkerWebHandler:
         self._frontend = FrontEnd(authorizer, self._handle, health=self._health, has_page=False)
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        return await self._frontend.answer(request)
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        return await self._frontend.handle(request)
 
     async def close(self) -> None:
         pass

@@ -29,28 +29,28 @@ def collect(get: Get, job: str) -> dict[str, Any]:
     """Fetch everything that a job's page shows, and return the responses by path."""
     responses: dict[str, Any] = {}
 
-    def ask(path: str) -> Any:
+    def fetch(path: str) -> Any:
         responses[path] = json.loads(get(path))
         return responses[path]
 
     path = f"jobs/{job}"
-    status = ask(path)
-    ask(f"{path}/history")
-    ask(f"{path}/parts")
-    ask(f"jobs?name={quote(status['name'], safe='')}&limit=20")
-    ask("cluster")
+    status = fetch(path)
+    fetch(f"{path}/history")
+    fetch(f"{path}/parts")
+    fetch(f"jobs?name={quote(status['name'], safe='')}&limit=20")
+    fetch("cluster")
     stages = [stage for stage in status["stages"] if stage["attempts"]["started"]]
     if sum(stage["tasks"] for stage in status["stages"]) <= TASKS_MAX:
         for stage in stages:
             start, rows = 0, 1
             while rows and start < stage["tasks"]:
-                page = ask(f"{path}/stages/{stage['name']}/columns?from={start}")
+                page = fetch(f"{path}/stages/{stage['name']}/columns?from={start}")
                 rows = len(base64.b64decode(page["columns"]["state"]))
                 start += rows
-    failed = ask(f"{path}/attempts?failed=true")["attempts"]
+    failed = fetch(f"{path}/attempts?failed=true")["attempts"]
     for attempt in _sample_failures(failed, (status["error"] or {}).get("attempt")):
         _, stage, task, number = attempt.split("/")
-        ask(f"{path}/attempts?task={stage}/{task}")
+        fetch(f"{path}/attempts?task={stage}/{task}")
         for stream in ("stdout", "stderr"):
             log = f"{path}/attempts/{stage}/{task}/{number}/log?stream={stream}"
             responses[log] = get(f"{log}&offset=-{_LOG_BYTES}").decode(errors="replace")

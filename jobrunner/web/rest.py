@@ -85,7 +85,7 @@ async def get_targets(source: Source, params: NoParameters, caller: Caller) -> T
     Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
     been replaced.
     """
-    info = await source.ask(GetCluster(stale=True))
+    info = await source.call(GetCluster(stale=True))
     assert isinstance(info, ClusterInfo)
     common = {"cluster": info.cluster_id[:8]}
     if certificates_of(source.settings.cluster):
@@ -110,8 +110,8 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visible to other users.")]
 
 
-async def ask(source: Source, message: Message, kind: type[ResponseT]) -> ResponseT:
-    found = await source.ask(message)
+async def call_masters(source: Source, message: Message, kind: type[ResponseT]) -> ResponseT:
+    found = await source.call(message)
     assert isinstance(found, kind), f"{type(message).__name__} got a response of type {type(found).__name__}"
     return found
 
@@ -145,7 +145,7 @@ async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobsVi
     while more and len(found) < params.limit:
         limit = min(_STEP, params.limit - len(found))
         query = ListJobs(not params.fresh, after, params.user, params.name, params.state, limit=limit)
-        page = await ask(source, query, JobList)
+        page = await call_masters(source, query, JobList)
         found += map(job_view, page.jobs)
         after, more = page.last, page.more
         await asyncio.sleep(0)
@@ -168,12 +168,12 @@ async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobV
     if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
         raise Denied(f"user: found {params.user}, allowed: {caller.user}")
     id = await submit_at_worker(source, msgspec.structs.replace(params, user=params.user or caller.user))
-    return job_view(await ask(source, GetJob(id), JobStatus))
+    return job_view(await call_masters(source, GetJob(id), JobStatus))
 
 
 async def get_job(source: Source, params: JobPath, caller: Caller) -> JobView:
     """Get a job."""
-    return job_view(await ask(source, GetJob(params.id, stale=not params.fresh), JobStatus))
+    return job_view(await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus))
 
 
 def check_owner(caller: Caller, owner: str) -> None:
@@ -195,9 +195,9 @@ async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobView:
     A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
     """
     id = parse_job_id(params.job)
-    check_owner(caller, (await ask(source, GetJob(id), JobStatus)).user)
+    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
     reason = f"killed by {caller.user or 'an operator'}" + (f": {params.reason}" if params.reason else "")
-    status = await ask(source, KillJob(id, reason), JobStatus)
+    status = await call_masters(source, KillJob(id, reason), JobStatus)
     if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
     return job_view(status)
@@ -214,8 +214,8 @@ async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> 
     Callers with the submit role can change only their own jobs.
     """
     id = parse_job_id(params.job)
-    check_owner(caller, (await ask(source, GetJob(id), JobStatus)).user)
-    return job_view(await ask(source, PrioritizeJob(id, params.priority), JobStatus))
+    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    return job_view(await call_masters(source, PrioritizeJob(id, params.priority), JobStatus))
 
 
 # --- job details -----------------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> H
     """Get the event history of a job or one of its tasks."""
     task = _task(params.id, params.task)
     query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
-    return history_view(str(task or params.id), await ask(source, query, JobHistory))
+    return history_view(str(task or params.id), await call_masters(source, query, JobHistory))
 
 
 def _task(job: JobId, text: str) -> TaskId | None:
@@ -261,7 +261,7 @@ async def list_attempts(source: Source, params: AttemptsQuery, caller: Caller) -
     while len(found) < params.limit:
         limit = min(_STEP, params.limit - len(found))
         query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
-        page = await ask(source, query, AttemptList)
+        page = await call_masters(source, query, AttemptList)
         found += map(attempt_view, page.attempts)
         after, dropped = page.next, page.dropped
         if not after:
@@ -276,10 +276,10 @@ class PartsQuery(JobPath, frozen=True):
 
 async def list_parts(source: Source, params: PartsQuery, caller: Caller) -> PartsView:
     """List a job's output files."""
-    status = await ask(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
     if status.state is not JobState.COMMITTED:
         return PartsView([], None)
-    page = await ask(source, GetWinners(params.id, params.after, stale=not params.fresh), Winners)
+    page = await call_masters(source, GetWinners(params.id, params.after, stale=not params.fresh), Winners)
     return PartsView(part_views(page.winners), params.after + len(page.winners) if page.more else None)
 
 
@@ -291,12 +291,12 @@ class ColumnsQuery(JobPath, frozen=True, kw_only=True):
 async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> ColumnsView:
     """Get the timing, worker and bytes read and written for each task of a stage."""
     query = GetColumns(params.id, StageName(params.stage), params.from_, stale=not params.fresh)
-    return columns_view(await ask(source, query, TaskColumns))
+    return columns_view(await call_masters(source, query, TaskColumns))
 
 
 async def get_trace(source: Source, params: JobPath, caller: Caller) -> TextResponse:
     """Download a job's timeline for https://ui.perfetto.dev."""
-    status = await ask(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
     name = f'attachment; filename="{status.id}.trace.json"'
     return TextResponse(await trace_file(source, status), {"Content-Disposition": name})
 
@@ -327,7 +327,7 @@ async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo
     """Return an attempt. Raises UnknownJob."""
     after = ""
     while True:
-        page = await ask(source, GetAttempts(id.job, id.task, after=after, stale=not fresh), AttemptList)
+        page = await call_masters(source, GetAttempts(id.job, id.task, after=after, stale=not fresh), AttemptList)
         for info in page.attempts:
             if info.attempt == id:
                 return info
@@ -345,7 +345,7 @@ class ClusterQuery(Parameters, frozen=True):
 
 async def get_cluster(source: Source, params: ClusterQuery, caller: Caller) -> ClusterView:
     """Get the masters, the workers and job counts by state."""
-    return cluster_view(await ask(source, GetCluster(stale=not params.fresh), ClusterInfo))
+    return cluster_view(await call_masters(source, GetCluster(stale=not params.fresh), ClusterInfo))
 
 
 class ClusterEventsQuery(ClusterQuery, frozen=True):
@@ -355,7 +355,7 @@ class ClusterEventsQuery(ClusterQuery, frozen=True):
 async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
     """Get the cluster event log."""
     return cluster_events_view(
-        await ask(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterEventLog)
+        await call_masters(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterEventLog)
     )
 
 
@@ -369,12 +369,12 @@ async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> Dr
 
     Repeat the request until the response reports that the worker is drained.
     """
-    return _draining(await ask(source, DrainWorker(params.worker, reason=params.reason), Draining))
+    return _draining(await call_masters(source, DrainWorker(params.worker, reason=params.reason), Draining))
 
 
 async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
     """Resume assigning attempts to a worker."""
-    return _draining(await ask(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining))
+    return _draining(await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining))
 
 
 def _draining(left: Draining) -> DrainingView:
@@ -391,7 +391,7 @@ async def transfer_leadership(source: Source, params: MasterBody, caller: Caller
 
     Responds once that master is the leader.
     """
-    return LeaderView((await ask(source, TransferLeadership(params.master), Transferred)).leader)
+    return LeaderView((await call_masters(source, TransferLeadership(params.master), Transferred)).leader)
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------
@@ -405,7 +405,7 @@ class LocksQuery(Parameters, frozen=True):
 
 async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LocksView:
     """List locks with their holders and waiters."""
-    page = await ask(source, ListLocks(params.prefix, params.after), LockList)
+    page = await call_masters(source, ListLocks(params.prefix, params.after), LockList)
     if len(page.locks) > params.limit:
         page = msgspec.structs.replace(page, locks=page.locks[: params.limit], more=True)
     return locks_view(page)
@@ -424,7 +424,7 @@ async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> L
 
     The holders find out shortly afterwards. The response shows the lock as it was before the release.
     """
-    page = await ask(source, ListLocks(params.name), LockList)
+    page = await call_masters(source, ListLocks(params.name), LockList)
     found = [info for info in page.locks if info.name == params.name]
     if found and found[0].job:
         raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
@@ -432,7 +432,7 @@ async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> L
     if not holders:
         raise Refused(f"lock {params.name} is not held" + (f" with token {params.token}" if params.token else ""))
     for token in holders:
-        await ask(source, ForceRelease(params.name, Token(token), params.reason), Ack)
+        await call_masters(source, ForceRelease(params.name, Token(token), params.reason), Ack)
     return locks_view(msgspec.structs.replace(page, locks=found, more=False))
 
 

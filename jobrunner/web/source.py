@@ -37,7 +37,7 @@ class Source(Protocol):
     cluster_id: str
     http: HttpSession  # For requests to workers, with the cluster's credentials.
 
-    async def ask(self, message: Message) -> Message:
+    async def call(self, message: Message) -> Message:
         """Return the response to a client request.
 
         A request with `stale` set is served immediately, possibly from stale data; all others go to the leader. Raises

@@ -91,7 +91,7 @@ def _options_of(body: SubmitBody) -> dict[str, Any]:
 
 async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
-    info = await source.ask(GetCluster())
+    info = await source.call(GetCluster())
     assert isinstance(info, ClusterInfo)
     addresses = [worker.address for worker in info.workers if worker.state == "live"]
     failures: list[Exception] = []

@@ -99,7 +99,7 @@ def _next_chunk(bars: Iterator[Bar], tracks: "Tracks") -> bytes:
 async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _StageColumns:
     tasks, rows = 1, 0
     while rows < tasks:
-        page = await source.ask(GetColumns(status.id, found.name, rows, stale=True))  # type: ignore[arg-type]
+        page = await source.call(GetColumns(status.id, found.name, rows, stale=True))  # type: ignore[arg-type]
         assert isinstance(page, TaskColumns)
         if not page.state:
             break
@@ -117,7 +117,7 @@ async def _failed(source: Source, status: JobStatus) -> list[Bar]:
     infos: list[AttemptInfo] = []
     after: str | None = ""
     while after is not None:
-        page = await source.ask(GetAttempts(status.id, failed_only=True, after=after, stale=True))
+        page = await source.call(GetAttempts(status.id, failed_only=True, after=after, stale=True))
         assert isinstance(page, AttemptList)
         infos += page.attempts
         after = page.next or None

@@ -46,7 +46,7 @@ async def run_check(config: AgentConfig, identity: str, check: msgspec.Struct) -
     if not isinstance(check, DescribeHost | CompareUrl):
         raise Refused(f"{type(check).__name__} is not a request to a worker")
     async with Inspector(config.settings, config.directory) as inspector:
-        return await inspector.ask(check)
+        return await inspector.call(check)
 
 
 async def _dial(config: AgentConfig, peer: DialTarget, timeout_ms: int) -> str:
@@ -85,7 +85,7 @@ class Inspector:
     ) -> None:
         self._close()
 
-    async def ask(self, request: inspection.Inspection) -> inspection.Finding:
+    async def call(self, request: inspection.Inspection) -> inspection.Finding:
         """Return the response, or CheckFailed. After a timeout, the next request starts a new child."""
         timeout_s = START_S
         try:

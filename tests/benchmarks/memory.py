@@ -77,7 +77,7 @@ def text(directory: Path, scale: float) -> None:
 
 
 ONE_TASK_A_FILE = ("input.split_files_max=1",)
-ONCE = ("attempt.faults_max=1",)
+ONCE = ("attempt.failures_max=1",)
 CASES = {
     "one-key-generator": Case("one_key_generator", seeds(100), ONE_TASK_A_FILE),
     "one-key-sum": Case("one_key_sum", seeds(100), ONE_TASK_A_FILE),
@@ -90,7 +90,7 @@ CASES = {
     "small-files": Case("small_files", many_files),
     "amplified": Case("amplified", text),
     "huge-values": Case("huge_values", seeds(40), ONE_TASK_A_FILE, ("mib=32",), limit=1024),
-    "value-too-large": Case("huge_values", seeds(4), ("shuffle.record_bytes_max=16777216", "attempt.faults_max=1"),
+    "value-too-large": Case("huge_values", seeds(4), ("shuffle.record_bytes_max=16777216", "attempt.failures_max=1"),
                             ("mib=32",), fails="shuffle.record_bytes_max"),
     "huge-batches": Case("huge_batches", seeds(50, files=50), ONE_TASK_A_FILE, ("rows=400000",)),
     "huge-batch-refused": Case("huge_batches", seeds(4), ONCE, ("rows=8000000",), fails="attempt.memory_bytes"),

@@ -110,7 +110,7 @@ class Cluster:
     def client(self, *, only: Iterable[int] | None = None, reach_s: float = 60.0) -> Client:
         addresses = self._directory.addresses
         asked = [addresses[slot] for slot in only] if only is not None else addresses
-        limits = LimitsSection(reach_timeout_ms=round(reach_s * 1000))
+        limits = LimitsSection(connect_timeout_ms=round(reach_s * 1000))
         settings = Settings(cluster=ClusterSection(workers=0), limits=limits)
         return Client(asked, token=self._directory.token, cluster_id=self._directory.cluster_id, settings=settings)
 

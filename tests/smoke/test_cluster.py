@@ -35,7 +35,7 @@ def test_job_survives_killed_worker_killed_leader_and_zombie(tmp_path: Path) -> 
         cluster.kill_worker(1)
         cluster.kill_leader()
         gate.touch()
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
         check_output(cluster, status, text)
         assert all(stage.attempts["failed"] == 0 for stage in status.stages)
 

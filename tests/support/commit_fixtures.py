@@ -26,7 +26,7 @@ def make_plan(
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
     output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
     return CommitPlan(
-        job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_tries_max=3)
+        job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_attempts_max=3)
     )
 
 

@@ -24,7 +24,7 @@ from jobrunner.testing.local import LocalCluster
 
 # Timeouts are short enough to wait out a lease, but long enough for a machine that is busy with other tests. Each file
 # gets its own map, and speculation is off because a busy machine would trigger it at random.
-SETTINGS = {"session.ttl_ms": 2000, "session.beat_ms": 200, "input.split_files_max": 1,
+SETTINGS = {"session.ttl_ms": 2000, "session.heartbeat_ms": 200, "input.split_files_max": 1,
             "attempt.speculation_percent": 0, "cluster.start_timeout_ms": 120_000}  # fmt: skip
 
 

@@ -85,8 +85,8 @@ class FakeCluster:
 
     def submit(
         self, maps: int = 2, reduces: int = 2, job: JobId = JOB, output: str = "/out",
-        needs: ResourceRequest = ResourceRequest(),
-        guard: str = "", **more: int,
+        resources: ResourceRequest = ResourceRequest(),
+        lock_service: str = "", **more: int,
     ) -> object:  # fmt: skip
         for data in (b"plan" + job.encode(), b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
@@ -94,8 +94,8 @@ class FakeCluster:
         if reduces:
             stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, reads=MAP))
         plan, code = blob_hash(b"plan" + job.encode()), blob_hash(b"code")
-        submit = SubmitJob(job, "wc", output, plan, code, stages, more.get("faults_max", 4), 1, needs=needs,
-                           guard=guard)  # fmt: skip
+        submit = SubmitJob(job, "wc", output, plan, code, stages, more.get("failures_max", 4), 1, resources=resources,
+                           lock_service=lock_service)  # fmt: skip
         return self.propose(Submit(submit))
 
     def beat(self, session: SessionId) -> None:

@@ -23,7 +23,7 @@ def _clients(service: LockService) -> Iterator[str]:
     for session in live.values():
         if any(number < session.lowest for number in session.responses):
             yield f"client {session.id}: an acknowledged response is still cached"
-        if len(session.responses) > service.limits.unanswered_max:
+        if len(session.responses) > service.limits.unacknowledged_max:
             yield f"client {session.id}: {len(session.responses)} responses are cached"
 
 

@@ -38,7 +38,7 @@ _decoder = msgspec.msgpack.Decoder(Ask | Answer | LeaderPush)
 decode: Callable[[bytes], msgspec.Struct] = _decoder.decode
 
 SETTINGS = Settings(
-    limits=LimitsSection(frame_bytes_max=65_536, calls_max=64, call_timeout_ms=3_000, reach_timeout_ms=5_000),
+    limits=LimitsSection(frame_bytes_max=65_536, calls_max=64, call_timeout_ms=3_000, connect_timeout_ms=5_000),
     raft=RaftSection(queue_bytes_max=1_048_576),
     session=SessionSection(beacon_ms=20),
 )

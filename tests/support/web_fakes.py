@@ -20,7 +20,7 @@ class FakeSource:
         self.logs = logs
         self.applied = 7
 
-    async def ask(self, message: Any) -> Any:
+    async def call(self, message: Any) -> Any:
         return await self.masters.call(message, deadline_s=1, timeout_s=1)
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:

@@ -57,7 +57,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle
 
 CLUSTER, TOKEN = "c" * 32, "secret"
 DEADLINE_S = 60.0
-SETTINGS = Settings(session=SessionSection(beat_ms=50), attempt=AttemptSection(slot_attempts_max=1000))
+SETTINGS = Settings(session=SessionSection(heartbeat_ms=50), attempt=AttemptSection(slot_attempts_max=1000))
 _jobs = itertools.count(1)
 
 
@@ -130,7 +130,7 @@ class FakeJob:
                 tail_bytes_max=tail_bytes_max,
                 memory_bytes=memory_bytes,
             ),
-            output_settings=OutputSection(publish_tries_max=2, retry_ms=10),
+            output_settings=OutputSection(publish_attempts_max=2, retry_ms=10),
             brings_files=brings_files,
         )
         self.encoded = encode_plan(self.plan)
@@ -157,13 +157,13 @@ class FakeMaster:
         self.page_rows = 1_000  # Rows per response for map outputs and winners.
         self.verdict: Callable[[Ended], Verdict] = lambda _: Verdict.ACCEPTED
         self.asked_jobs: list[JobId] = []
-        self.tidy = False  # Returned by GetJob.
+        self.cleaned_up = False  # Returned by GetJob.
         self.session_over = False
         self.keep = True  # The response to offered blocks.
         self.mute = False  # Respond to everything with Unavailable.
         self.piggybacks = False
         self.asked: list[str] = []  # Requests for blobs, map outputs and winners.
-        self.beat_ms = 50
+        self.heartbeat_ms = 50
         self.session = 100
         self.epoch = 1
         self._sequence = itertools.count(1)
@@ -241,12 +241,12 @@ class FakeMaster:
         if isinstance(message, RegisterWorker):
             self.registered.append(message)
             self.session_over, self.session = False, self.session + 1
-            return Registered(SessionId(self.session), Epoch(self.epoch), 1000, self.beat_ms)
+            return Registered(SessionId(self.session), Epoch(self.epoch), 1000, self.heartbeat_ms)
         if self.session_over:
             raise SessionEnded("over")
         if isinstance(message, WorkerHeartbeat):
             self.beats.append(message)
-            return WorkerHeartbeatAck(Epoch(self.epoch), self.beat_ms)
+            return WorkerHeartbeatAck(Epoch(self.epoch), self.heartbeat_ms)
         if isinstance(message, Report):
             self.ended += message.items
             return Reported([self.verdict(item) for item in message.items])
@@ -263,7 +263,7 @@ class FakeMaster:
             return self._map_outputs(message)
         if isinstance(message, GetJob):
             self.asked_jobs.append(message.job)
-            return JobStatus(message.job, "", JobState.FAILED, None, "", 0, 0, [], {}, None, self.tidy, 1)
+            return JobStatus(message.job, "", JobState.FAILED, None, "", 0, 0, [], {}, None, self.cleaned_up, 1)
         assert isinstance(message, GetWinners), message
         return self._winners(message)
 

@@ -126,7 +126,7 @@ class Autoscaler:
         await _transfer_leadership(group, info, _of_role(draining, "master"))
         worker_actors = _of_role(actors, "worker")
         workers = self._workers(worker_actors, info.workers, _of_role(draining, "worker"), time.monotonic())
-        leave_s = section.leave_ms / 1000
+        leave_s = section.drain_margin_ms / 1000
         if not section.workers_max:
             await self._apply_plan(cluster, group, plan_moves(workers, leave_s), worker_actors)
             return
@@ -192,7 +192,7 @@ def open_tasks(job: JobStatus) -> int:
     if job.state not in (JobState.QUEUED, JobState.RUNNING):
         return 0
     waiting = (stage.tasks - stage.done - stage.running for stage in job.stages if stage.done < stage.tasks)
-    return next(waiting, 0) * max(1, -(-job.needs.milli_cpus // 1000))
+    return next(waiting, 0) * max(1, -(-job.resources.milli_cpus // 1000))
 
 
 async def _jobs(group: Group) -> list[JobStatus]:

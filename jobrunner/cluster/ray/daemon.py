@@ -344,7 +344,7 @@ class DaemonActor:
         if self._spec.role != "master" or self._was_replaced or self._stopping.is_set():
             return False
         try:
-            wait_for_quorum(ClusterDir.read(self._home), reach_s=_CONNECT_S)
+            wait_for_quorum(ClusterDir.read(self._home), timeout_s=_CONNECT_S)
         except JobrunnerError as error:
             logger.warning(
                 "master %d is not replaced, because the others are unreachable: %s", self._spec.number, error
@@ -367,7 +367,7 @@ class DaemonActor:
         while cluster.master(self._spec.number).joins and not self._stopping.is_set():
             try:
                 replace_lost_master(
-                    cluster, self._spec.number, reach_s=_CONNECT_S, log=lambda line: logger.info("%s", line)
+                    cluster, self._spec.number, timeout_s=_CONNECT_S, log=lambda line: logger.info("%s", line)
                 )
                 return
             except JobrunnerError as error:

@@ -135,11 +135,11 @@ def eligible_workers(state: MasterState, job: JobRecord, stage: Stage, needed: R
 
     A draining worker counts only while it is still running attempts of the job.
     """
-    needs = DEFAULT_REQUEST if stage.spec.kind in COMMIT_KINDS else job.submit.needs
-    if not fits_any(needs, state.assigned.shapes):  # The job waits for a larger worker and reports that.
-        needs = DEFAULT_REQUEST
+    resources = DEFAULT_REQUEST if stage.spec.kind in COMMIT_KINDS else job.submit.resources
+    if not fits_any(resources, state.assigned.shapes):  # The job waits for a larger worker and reports that.
+        resources = DEFAULT_REQUEST
     for id, session in state.sessions.live.items():
-        if job.exclusions.allows(id, needed, with_retries=False) and slots_for(needs, state.assigned.shape_of(id)):
+        if job.exclusions.allows(id, needed, with_retries=False) and slots_for(resources, state.assigned.shape_of(id)):
             attempts = state.assigned.by_session.get(id, {}).values()
             if not state.sessions.is_draining(session) or any(one.attempt.job == job.submit.job for one in attempts):
                 yield id
@@ -289,7 +289,7 @@ def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
     """Return whether a job is stranded by broken links and has retries left."""
     exclusions = job.exclusions
     is_blocked = any(not exclusions.allows(id, Requirement(0, needed.fetches)) for id in exclusions.cut_off)
-    return is_blocked and exclusions.network_retries + 1 < job.submit.faults_max
+    return is_blocked and exclusions.network_retries + 1 < job.submit.failures_max
 
 
 def recheck(state: MasterState, job: JobRecord) -> None:

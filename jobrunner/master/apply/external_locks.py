@@ -17,7 +17,7 @@ from jobrunner.protocol.values import EndCause, TaskKind
 
 def add_lock(state: MasterState, submit: SubmitJob) -> None:
     """Make a new job wait for the external lock on its output."""
-    state.external_locks.put(submit.job, ExternalLock(submit.guard, submit.output, state.at_ms))
+    state.external_locks.put(submit.job, ExternalLock(submit.lock_service, submit.output, state.at_ms))
     state.jobs[submit.job].lacks_lock = True
 
 
@@ -30,14 +30,14 @@ def mark_locks_in_doubt(state: MasterState) -> None:
 
 def record_external_lock(state: MasterState, command: RecordExternalLock) -> None:
     external_locks = state.external_locks
-    if command.session != external_locks.sessions.get(command.guard, ""):
-        external_locks.begin_session(command.guard, command.session)
-        for id, lock in external_locks.of(command.guard).items():
+    if command.session != external_locks.sessions.get(command.lock_service, ""):
+        external_locks.begin_session(command.lock_service, command.session)
+        for id, lock in external_locks.of(command.lock_service).items():
             if lock.state != ExternalLockState.WAITING:
                 _change(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
     for response in command.responses:
         wanted = external_locks.locks.get(response.job)
-        if wanted is None or wanted.guard != command.guard:
+        if wanted is None or wanted.lock_service != command.lock_service:
             continue
         if response.state is None:
             if wanted.is_over:

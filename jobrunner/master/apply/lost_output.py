@@ -210,7 +210,7 @@ def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt
     """Count a corrupt or missing output. If that reaches the limit, fail the job and return True."""
     partition, submit = attempt.partition, job.submit
     count = stage.corruptions[partition] = stage.corruptions.get(partition, 0) + 1
-    if count < (submit.faults_max if kind == LossKind.CORRUPT else max(submit.faults_max, submit.rules.losses_max)):
+    if count < (submit.failures_max if kind == LossKind.CORRUPT else max(submit.failures_max, submit.rules.losses_max)):
         return False
     message = f"the output of map {attempt.task} was damaged {count} times: look at the disks"
     if state.level >= HOSTS_LEVEL:

@@ -40,7 +40,7 @@ def host_to_pin(state: MasterState, job: JobRecord, stage: Stage, partition: int
     if host is None or _is_on(sessions.live[worker], host):
         return None
     workers = [id for id, session in sessions.live.items() if _is_on(session, host)]
-    needs = task_resource_request(job, stage, partition, state.assigned.shapes)
-    if workers and not any(slots_for(needs, state.assigned.shape_of(id)) for id in workers):
+    resources = task_resource_request(job, stage, partition, state.assigned.shapes)
+    if workers and not any(slots_for(resources, state.assigned.shape_of(id)) for id in workers):
         return None
     return host if workers or EndCause.INPUT_CHANGED in stage.ends else None

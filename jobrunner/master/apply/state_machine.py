@@ -250,7 +250,7 @@ def _submit(state: MasterState, command: Submit) -> Result:
     job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
     state.index_job(job)
     job.add_event(state.at_ms, "submitted", cause=f"by {submit.user}" if submit.user else "")
-    if submit.guard:
+    if submit.lock_service:
         add_lock(state, submit)
     return False
 

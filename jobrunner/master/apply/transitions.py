@@ -1,7 +1,7 @@
 """Task and job transitions: assigning attempts, applying their results, and committing a job.
 
 - A result is accepted whenever it arrives and from any reporter, if its attempt was assigned and its task is not done.
-- A task is charged only for its own failures. `faults_max` of them fail the job.
+- A task is charged only for its own failures. `failures_max` of them fail the job.
 - Map output can be lost and recomputed (see lost_output.py). A sealed partition keeps its winner.
 
 This module also unifies the schemas of output tables and limits the size of a job's counters.
@@ -362,7 +362,7 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED
     stage.faults[partition] = stage.faults.get(partition, 0) + 1
-    if stage.faults[partition] >= job.submit.faults_max or is_useless:
+    if stage.faults[partition] >= job.submit.failures_max or is_useless:
         error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
                          item.position, item.record)  # fmt: skip
         state.give_up_task(job, stage, error)

@@ -77,7 +77,7 @@ def follow_up_commands(
     """
     if isinstance(command, Submit):
         placer = new_placer()
-        if command.job.job not in state.jobs and not command.job.guard and placer.may_begin(set_ups):
+        if command.job.job not in state.jobs and not command.job.lock_service and placer.may_begin(set_ups):
             placer.place_set_up(command.job, worker())
             yield f"{TaskKind.SETUP} {command.job.job}", Assign(placer.placements)
     elif isinstance(command, EndAttempts):
@@ -313,7 +313,7 @@ class Controller:
             return
         self._sessions_seen = (state.assigned, version)
         live, times = state.sessions.live, self._limits.settings.session
-        self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms_of(times, len(live)) / times.beat_ms
+        self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms_of(times, len(live)) / times.heartbeat_ms
         self.leases.follow(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
         self._stragglers.follow(live)

@@ -19,7 +19,7 @@ from jobrunner.spec.settings import SessionSection
 
 def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
     """Return the worker heartbeat interval, which grows with the number of workers to limit the leader's load."""
-    return max(times.beat_ms, workers * 1000 // times.beats_per_s_max)
+    return max(times.heartbeat_ms, workers * 1000 // times.heartbeats_per_s_max)
 
 
 class Leases:

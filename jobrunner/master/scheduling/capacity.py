@@ -193,9 +193,12 @@ def unfit_workers(
     barred = barred_workers(job, stage, partition)
     if not (job.losses and job.runs_alone(stage, partition)):
         return barred
-    sessions, needs = state.sessions.by_directory, task_resource_request(job, stage, partition, state.assigned.shapes)
+    sessions, resources = (
+        state.sessions.by_directory,
+        task_resource_request(job, stage, partition, state.assigned.shapes),
+    )
     lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
-    fitting = (id for id in capacity.slots_of if slots_for(needs, state.assigned.shape_of(id)))
+    fitting = (id for id in capacity.slots_of if slots_for(resources, state.assigned.shape_of(id)))
     return workers_to_avoid(lost, among=fitting, barred=barred)
 
 
@@ -212,28 +215,28 @@ class FittingWorkers:
     def resource_request_of(self, job: JobRecord, stage: Stage, partition: int) -> ResourceRequest:
         return task_resource_request(job, stage, partition, self._state.assigned.shapes)
 
-    def take(self, needs: ResourceRequest, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
+    def take(self, resources: ResourceRequest, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:
         """Return a worker on which the task fits now and the slots it takes there, or None.
 
         The task may take at most `slots_max` slots. Workers for which `refuses` is true are skipped.
         """
         for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Save large workers for large tasks.
-            slots = slots_for(needs, shape)
-            id = self._take_of(shape, slots, needs.gpus, refuses) if 0 < slots <= slots_max else None
+            slots = slots_for(resources, shape)
+            id = self._take_of(shape, slots, resources.gpus, refuses) if 0 < slots <= slots_max else None
             if id is not None:
-                self._give(id, slots, needs.gpus)
+                self._give(id, slots, resources.gpus)
                 return id, slots
         return None
 
-    def take_at(self, id: SessionId, needs: ResourceRequest, slots_max: float) -> int:
+    def take_at(self, id: SessionId, resources: ResourceRequest, slots_max: float) -> int:
         """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
         capacity = self._capacity
-        if id not in capacity.free or id in capacity.held or (needs.gpus and needs.gpus > self._free_gpus(id)):
+        if id not in capacity.free or id in capacity.held or (resources.gpus and resources.gpus > self._free_gpus(id)):
             return 0
-        slots = slots_for(needs, self._state.assigned.shape_of(id))
+        slots = slots_for(resources, self._state.assigned.shape_of(id))
         if not 0 < slots <= min(slots_max, capacity.slots_of[id] - capacity.free[id]):
             return 0
-        self._give(id, slots, needs.gpus)
+        self._give(id, slots, resources.gpus)
         return slots
 
     def _take_of(self, shape: WorkerShape, slots: int, gpus: int, refuses: Refuses) -> SessionId | None:
@@ -277,10 +280,12 @@ class FittingWorkers:
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
-    def hold(self, task: HeldWorker, needs: ResourceRequest, slots_max: float, barred: Container[SessionId]) -> None:
+    def hold(
+        self, task: HeldWorker, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]
+    ) -> None:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
         held, assigned = self._capacity.held, self._state.assigned
-        widths = {shape: slots_for(needs, shape) for shape in assigned.shapes}
+        widths = {shape: slots_for(resources, shape) for shape in assigned.shapes}
         self.wanted[task.job] = max(widths.values(), default=0)
         if self._is_overdue(task.job):
             held = {id: other for id, other in held.items() if self._is_overdue(other.job)}
@@ -291,13 +296,15 @@ class FittingWorkers:
         if not fitting:
             return
         among: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in barred)
-        if needs.gpus:
-            among = [id for id in among if needs.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)]
+        if resources.gpus:
+            among = [
+                id for id in among if resources.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)
+            ]
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
         chosen = min(
             candidates,
             key=lambda id: (
-                max(0, needs.gpus - self._free_gpus(id)),
+                max(0, resources.gpus - self._free_gpus(id)),
                 self._capacity.attempts(id) - self._capacity.slots_of[id],
                 id,
             ),
@@ -317,15 +324,15 @@ class FittingWorkers:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
         for id, task in list(self._capacity.held.items()):
-            needs = self._assignable_request(task, id)
-            slots = slots_for(needs, self._state.assigned.shape_of(id)) if needs is not None else 0
-            if needs is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
+            resources = self._assignable_request(task, id)
+            slots = slots_for(resources, self._state.assigned.shape_of(id)) if resources is not None else 0
+            if resources is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._capacity.held[id]
-            elif slots <= self._capacity.slots_of[id] - self._capacity.attempts(id) and needs.gpus <= self._free_gpus(
+            elif slots <= self._capacity.slots_of[id] - self._capacity.attempts(
                 id
-            ):
+            ) and resources.gpus <= self._free_gpus(id):
                 del self._capacity.held[id]
-                self._give(id, slots, needs.gpus)
+                self._give(id, slots, resources.gpus)
                 limits.given.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))
                 self.served.add(task.job)

@@ -228,8 +228,8 @@ class DataLocalMaps:
             over, id = self._free[0]
             partition = self._local_map(id)
             if partition is not None:
-                needs = self._fitting.resource_request_of(self._job, self._stage, partition)
-                if slots := self._fitting.take_at(id, needs, slots_max):
+                resources = self._fitting.resource_request_of(self._job, self._stage, partition)
+                if slots := self._fitting.take_at(id, resources, slots_max):
                     heapreplace(self._free, (over + slots, id))
                     return partition, id, slots
             heappop(self._free)
@@ -266,20 +266,22 @@ class DataLocalMaps:
     def _take_task(self, partition: int, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
         capacity, fitting = self._capacity, self._fitting
-        needs = fitting.resource_request_of(self._job, self._stage, partition)
+        resources = fitting.resource_request_of(self._job, self._stage, partition)
         near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
-        able = (id for id in capacity.slots_of if slots_for(needs, self._state.assigned.shape_of(id)))
+        able = (id for id in capacity.slots_of if slots_for(resources, self._state.assigned.shape_of(id)))
         barred = unfit_workers(self._state, self._job, self._stage, partition, capacity)
         avoided = workers_to_avoid(self._failures.get(partition, set()), among=able, barred=barred)
         for id in near:
-            if id not in avoided and (slots := fitting.take_at(id, needs, slots_max)):
+            if id not in avoided and (slots := fitting.take_at(id, resources, slots_max)):
                 return partition, id, slots
         if candidates is not None:
             chosen = candidates.take(avoided.__contains__)
             return None if chosen is None else (partition, chosen, 1)
-        if found := fitting.take(needs, slots_max, avoided.__contains__):
+        if found := fitting.take(resources, slots_max, avoided.__contains__):
             return partition, *found
         if not self._has_held:
-            fitting.hold(HeldWorker(self._job.submit.job, self._stage.spec.name, partition), needs, slots_max, barred)
+            fitting.hold(
+                HeldWorker(self._job.submit.job, self._stage.spec.name, partition), resources, slots_max, barred
+            )
             self._has_held = True
         return None

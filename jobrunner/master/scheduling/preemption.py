@@ -198,10 +198,10 @@ class VictimSearch:
         return tokens
 
     def _free_worker(
-        self, job: JobRecord, task: HeldWorker, needs: ResourceRequest, avoided: set[SessionId]
+        self, job: JobRecord, task: HeldWorker, resources: ResourceRequest, avoided: set[SessionId]
     ) -> list[Token] | None:
         """Free enough capacity on one worker for a wide task, and reserve the worker."""
-        victims = self._find_victims(job, needs, avoided)
+        victims = self._find_victims(job, resources, avoided)
         if not victims:
             return None
         tokens, session = self._take(victims), victims[0].session
@@ -209,11 +209,11 @@ class VictimSearch:
             session: task
         }
         self._promised.add(session)
-        self._count(job, slots_for(needs, self._state.assigned.shape_of(session)))
+        self._count(job, slots_for(resources, self._state.assigned.shape_of(session)))
         return tokens
 
     def _find_victims(
-        self, job: JobRecord, needs: ResourceRequest, avoided: Container[SessionId]
+        self, job: JobRecord, resources: ResourceRequest, avoided: Container[SessionId]
     ) -> list[AssignedAttempt]:
         """Return attempts on one worker whose preemption lets a task fit there, or [] if there is no such worker."""
         chosen: dict[SessionId, list[AssignedAttempt]] = {}
@@ -221,7 +221,7 @@ class VictimSearch:
             given: Counter[SessionId] = Counter()
             for one in self._attempts_of(rival):
                 session = one.session
-                slots = slots_for(needs, self._state.assigned.shape_of(session))
+                slots = slots_for(resources, self._state.assigned.shape_of(session))
                 if not slots or session in avoided or session in self._promised or not self._may_have(job, slots):
                     continue
                 if self._use(rival, 1 - given[session] - one.size.slots) <= self._use(mine, slots):
@@ -229,8 +229,8 @@ class VictimSearch:
                 given[session] += one.size.slots
                 victims = chosen.setdefault(session, [])
                 victims.append(one)
-                if self._is_enough(job, victims, slots=slots, gpus=needs.gpus):
-                    return self._only_needed(job, victims, slots=slots, gpus=needs.gpus)
+                if self._is_enough(job, victims, slots=slots, gpus=resources.gpus):
+                    return self._only_needed(job, victims, slots=slots, gpus=resources.gpus)
         return []
 
     def _only_needed(

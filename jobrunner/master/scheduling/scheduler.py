@@ -71,7 +71,7 @@ def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: boo
     tasks = [spec.tasks for spec in job.stages]
     few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
     reduces_max = min(max(few, free_slots), CHAINED_MAX) if level >= TINY_JOBS_LEVEL else OLD_CHAINED_MAX
-    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.needs == ResourceRequest()
+    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.resources == ResourceRequest()
 
 
 def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
@@ -240,7 +240,7 @@ class Placer:
         if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
-        jobs = [one for one in jobs if fits_any(one.job.submit.needs, self._state.assigned.shapes)]
+        jobs = [one for one in jobs if fits_any(one.job.submit.resources, self._state.assigned.shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._memory, slots=self._capacity.slots, now=self._now)
         may_wait = True  # Prefetching is allowed.
         while (first := order.first()) is not None and len(self.placements) < self._max:
@@ -317,21 +317,21 @@ class Placer:
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
                 return self._place_map(job, tasks, None, most)
             name = tasks.stage.spec.name
-            needs, failed = (
+            resources, failed = (
                 self._fitting.resource_request_of(job, tasks.stage, partition),
                 self._failures.of(id, name, partition),
             )
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
-            taken = self._fitting.take(needs, most, self._refuses(failed, barred))
+            taken = self._fitting.take(resources, most, self._refuses(failed, barred))
             if taken is None and failed is not None:  # The other workers may all be too small.
-                taken = self._fitting.take(needs, most, barred.__contains__)
+                taken = self._fitting.take(resources, most, barred.__contains__)
             if taken is not None:
                 self.placements.append(Placement(id, name, partition, taken[0]))
                 return taken[1]
             if not holds:
-                self._fitting.hold(HeldWorker(id, name, partition), needs, most, barred)
+                self._fitting.hold(HeldWorker(id, name, partition), resources, most, barred)
                 holds = True
-            if needs == job.submit.needs and not others_may_differ(job, tasks.stage, partition):
+            if resources == job.submit.resources and not others_may_differ(job, tasks.stage, partition):
                 return 0  # No other task needs less.
             tasks.passed += 1
         return 0

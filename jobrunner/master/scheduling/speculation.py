@@ -5,7 +5,7 @@ known to be slow. The typical run time is the median of recent run times, and is
 smaller stage) have finished. The first attempt to finish wins (see state/tasks.py). Commit tasks, such as the
 publication of many files, are eligible too, since any number of workers can run them concurrently.
 
-Speculative attempts use only idle slots, and a job can start at most `extras_max` of them.
+Speculative attempts use only idle slots, and a job can start at most `speculative_max` of them.
 
 None of this state is replicated. A new leader rebuilds it from heartbeats and reports.
 """
@@ -123,8 +123,8 @@ class StragglerFinder:
             if chosen is None or budget <= 0:
                 continue
             if running.kind not in COMMIT_KINDS:
-                needs = task_resource_request(job, stage, task.partition, state.assigned.shapes)
-                slots = slots_for(needs, state.assigned.shape_of(chosen))
+                resources = task_resource_request(job, stage, task.partition, state.assigned.shapes)
+                slots = slots_for(resources, state.assigned.shape_of(chosen))
                 if not limits.allows(job, slots):
                     continue
                 limits.given.add(job.submit, slots)
@@ -173,4 +173,4 @@ def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
 
 def _budget_left(job: JobRecord) -> int:
     """Return how many more speculative attempts a job may start."""
-    return job.submit.extras_max - sum(stage.speculative_started for stage in job.stages.values())
+    return job.submit.speculative_max - sum(stage.speculative_started for stage in job.stages.values())

@@ -212,8 +212,8 @@ class Requests:
         # A process that retries after a lost response has not sent a heartbeat yet.
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
-        beat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
-        return Registered(session, controller.epoch, times.ttl_ms, beat_ms)
+        heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
+        return Registered(session, controller.epoch, times.ttl_ms, heartbeat_ms)
 
     async def _heartbeat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
         controller = self._master.leading()
@@ -368,11 +368,11 @@ class Requests:
 
             for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.get(spec.locations))):
                 check_locations(data, splits=spec.tasks)
-        if guard := message.guard or self._master.settings.output.guard:
+        if lock_service := message.lock_service or self._master.settings.output.external_lock:
             from jobrunner.external_locks.address import check_external_lock  # Lazy: rarely needed.
 
-            check_external_lock(guard, message.output)
-            message = msgspec.structs.replace(message, guard=guard)
+            check_external_lock(lock_service, message.output)
+            message = msgspec.structs.replace(message, lock_service=lock_service)
         check_level(message, max(controller.level, self._master.state.level))
         if self._master.state.level < GRAPH_LEVEL and not is_linear(message.stages):
             raise Unavailable("the masters are raising their log level")
@@ -387,7 +387,7 @@ class Requests:
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
             raise Refused(f"queue: found {message.queue}, allowed: {', '.join(queues)}")
-        if text := views.explain_unsatisfiable(state, message.needs):
+        if text := views.explain_unsatisfiable(state, message.resources):
             raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")

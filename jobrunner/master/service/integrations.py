@@ -27,7 +27,7 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
         await master.propose(RecordNotification(notification.job, notification.sink, notification.event, problem))
 
     sender = NotificationSender(
-        master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, ask=requests.handle, record=record,
+        master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, execute=requests.handle, record=record,
         now=master.now,
     )  # fmt: skip
     await sender.run()
@@ -54,14 +54,16 @@ class LockHolders:
         if table.version == self._seen:
             return
         self._seen = table.version
-        services = {lock.guard: None for lock in table.locks.values()}
-        for guard in [guard for guard in self._lock_holders if guard not in services]:
-            self._lock_holders.pop(guard).stop()
-        for guard in services:
-            holder = self._lock_holders.get(guard)
+        services = {lock.lock_service: None for lock in table.locks.values()}
+        for lock_service in [lock_service for lock_service in self._lock_holders if lock_service not in services]:
+            self._lock_holders.pop(lock_service).stop()
+        for lock_service in services:
+            holder = self._lock_holders.get(lock_service)
             if holder is None:
-                holder = self._lock_holders[guard] = LockHolder(guard, partial(self._forward_report, guard))
-            holder.want(table.sessions.get(guard, ""), table.of(guard))
+                holder = self._lock_holders[lock_service] = LockHolder(
+                    lock_service, partial(self._forward_report, lock_service)
+                )
+            holder.want(table.sessions.get(lock_service, ""), table.of(lock_service))
 
     def stop(self) -> None:
         """Detach from all sessions, so that the next leader can resume them."""
@@ -71,20 +73,20 @@ class LockHolders:
         for task in self._recording.values():
             task.cancel()
 
-    def _forward_report(self, guard: str, report: ExternalLockReport) -> None:
+    def _forward_report(self, lock_service: str, report: ExternalLockReport) -> None:
         """Forward a report from the holder's thread to the event loop."""
         try:
-            self._loop.call_soon_threadsafe(self._on_report, guard, report)
+            self._loop.call_soon_threadsafe(self._on_report, lock_service, report)
         except RuntimeError:  # The loop is closed, so the process is exiting.
             self._lock_holders.clear()
 
-    def _on_report(self, guard: str, report: ExternalLockReport) -> None:
+    def _on_report(self, lock_service: str, report: ExternalLockReport) -> None:
         table = self._master.state.external_locks
         changes = [response for response in report.responses if table.is_change(response)]
-        has_changes = bool(changes) or report.session != table.sessions.get(guard, "")
-        if has_changes and guard in self._lock_holders and guard not in self._recording:
-            command = RecordExternalLock(guard, report.session, changes)
-            self._recording[guard] = self._loop.create_task(self._record(command))
+        has_changes = bool(changes) or report.session != table.sessions.get(lock_service, "")
+        if has_changes and lock_service in self._lock_holders and lock_service not in self._recording:
+            command = RecordExternalLock(lock_service, report.session, changes)
+            self._recording[lock_service] = self._loop.create_task(self._record(command))
 
     async def _record(self, command: RecordExternalLock) -> None:
         try:
@@ -92,4 +94,4 @@ class LockHolders:
         except JobrunnerError as error:  # The holder will report again.
             logger.info("%s: %s", type(command).__name__, error)
         finally:
-            del self._recording[command.guard]
+            del self._recording[command.lock_service]

@@ -501,8 +501,8 @@ class MasterServer:
             return
         # After an ordinary restart the old connection is closed, and the new process need not wait.
         if any(other is not peer and other.peer.identity == message.directory for other in self._server.connections):
-            beat_ms = heartbeat_ms_of(self.settings.session, len(sessions.live))
-            wait_ms = min(2 * beat_ms, self.settings.limits.call_timeout_ms // 2)
+            heartbeat_ms = heartbeat_ms_of(self.settings.session, len(sessions.live))
+            wait_ms = min(2 * heartbeat_ms, self.settings.limits.call_timeout_ms // 2)
             await self._clones.refuse_if_alive(sessions, session, wait_s=wait_ms / 1000)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
@@ -578,7 +578,7 @@ class MasterServer:
         """Return the workers with overdue heartbeats. Only the leader tracks them."""
         if self._controller is None:
             return set()
-        suspect_s = (self.settings.session.ttl_ms - 2 * self.settings.session.beat_ms) / 1000
+        suspect_s = (self.settings.session.ttl_ms - 2 * self.settings.session.heartbeat_ms) / 1000
         leases, now = self._controller.leases, self.now()
         return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
 

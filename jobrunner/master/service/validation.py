@@ -103,9 +103,9 @@ def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
 def _check_job(job: SubmitJob) -> None:
     _check_form("job", job.job, _JOB_ID, "j- and 26 characters")
     _check_lengths(NAME_CHARS_MAX, {"name": job.name, "user": job.user, "queue": job.queue})
-    _check_lengths(URL_CHARS_MAX, {"output": job.output, "output.guard": job.guard})
+    _check_lengths(URL_CHARS_MAX, {"output": job.output, "output.external_lock": job.lock_service})
     _check_lengths(_ID_CHARS_MAX, {"plan": job.plan, "code": job.code})
-    _check_amounts("needs", job.needs)
+    _check_amounts("resources", job.resources)
     _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
     _check_stages(job)
     for path in job.rules.inputs:

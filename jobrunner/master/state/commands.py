@@ -264,7 +264,7 @@ class RecordNotification(Command, frozen=True, tag="RecordNotice"):
 class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
     """Record an external lock service's responses about job locks, and the session that holds those locks."""
 
-    guard: str
+    lock_service: str
     session: str
     responses: list[ExternalLockResponse] = []
 

@@ -28,32 +28,32 @@ class WholeWorker(ResourceRequest, frozen=True):
     """The resource request of a task that must run in isolation, and so takes all slots of its worker."""
 
 
-def slots_for(needs: ResourceRequest, shape: WorkerShape) -> int:
+def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
     """Return the slots that a task takes on a worker of this shape, or 0 if it does not fit."""
     slots, capacity = shape
     taken = max(
         1,
-        _share(needs.milli_cpus, capacity.milli_cpus, slots),
-        _share(needs.memory_bytes, capacity.memory_bytes, slots),
+        _share(resources.milli_cpus, capacity.milli_cpus, slots),
+        _share(resources.memory_bytes, capacity.memory_bytes, slots),
     )
-    if taken > slots or needs.gpus > capacity.gpus:
+    if taken > slots or resources.gpus > capacity.gpus:
         return 0
-    return slots if isinstance(needs, WholeWorker) else taken
+    return slots if isinstance(resources, WholeWorker) else taken
 
 
 def _share(needed: int, available: int, slots: int) -> int:
     return -(-needed * slots // available) if available else 0
 
 
-def fits_any(needs: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
+def fits_any(resources: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether a worker of one of these shapes is large enough for a task."""
-    return needs == DEFAULT_REQUEST or any(slots_for(needs, shape) for shape in shapes)
+    return resources == DEFAULT_REQUEST or any(slots_for(resources, shape) for shape in shapes)
 
 
 def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool:
     """Return whether any of the job's tasks may need several slots or a GPU on workers of these shapes."""
-    needs = job.submit.needs
-    if needs != DEFAULT_REQUEST and (needs.gpus or any(slots_for(needs, shape) != 1 for shape in shapes)):
+    resources = job.submit.resources
+    if resources != DEFAULT_REQUEST and (resources.gpus or any(slots_for(resources, shape) != 1 for shape in shapes)):
         return True
     return any(
         stage.memory or any(job.runs_alone(stage, partition) for partition in job.losses.get(name, ()))
@@ -67,27 +67,29 @@ def task_resource_request(
     """Return a task's resource request, given the shapes of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
-    needs, grown = job.submit.needs, stage.memory.get(partition, 0)
+    resources, grown = job.submit.resources, stage.memory.get(partition, 0)
     if grown:
-        needs = replace(needs, memory_bytes=max(needs.memory_bytes, min(grown, largest_memory(shapes, needs))))
-    return WholeWorker(*astuple(needs)) if job.losses and job.runs_alone(stage, partition) else needs
+        resources = replace(
+            resources, memory_bytes=max(resources.memory_bytes, min(grown, largest_memory(shapes, resources)))
+        )
+    return WholeWorker(*astuple(resources)) if job.losses and job.runs_alone(stage, partition) else resources
 
 
-def largest_memory(shapes: Iterable[WorkerShape], needs: ResourceRequest) -> int:
+def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) -> int:
     """Return the memory of the largest worker that satisfies this request."""
-    return max((shape[1].memory_bytes for shape in shapes if slots_for(needs, shape)), default=0)
+    return max((shape[1].memory_bytes for shape in shapes if slots_for(resources, shape)), default=0)
 
 
-def size_at(needs: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
+def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
     """Return the resources that an attempt takes on this worker, or None if it does not fit."""
-    if needs == DEFAULT_REQUEST:
+    if resources == DEFAULT_REQUEST:
         return ONE_SLOT
-    taken = slots_for(needs, (session.slots, session.capacity))
+    taken = slots_for(resources, (session.slots, session.capacity))
     if not taken:
         return None
     # Running in isolation does not raise the memory limit.
-    own = slots_for(ResourceRequest(*astuple(needs)), (session.slots, session.capacity))
-    return AttemptSize(taken, needs.memory_bytes or _memory_of(own, session), needs.gpus)
+    own = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
+    return AttemptSize(taken, resources.memory_bytes or _memory_of(own, session), resources.gpus)
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
@@ -99,7 +101,7 @@ def grow_memory(
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
     had = running.size.memory_bytes or _memory_of(running.size.slots, session)
-    if running.kind in COMMIT_KINDS or not had or largest_memory(shapes, job.submit.needs) <= had:
+    if running.kind in COMMIT_KINDS or not had or largest_memory(shapes, job.submit.resources) <= had:
         return False
     stage.memory[running.attempt.partition] = 2 * had
     return True
@@ -112,5 +114,5 @@ def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     return f"the workers have {'; '.join(texts)}"
 
 
-def _order_of(needs: ResourceRequest) -> tuple[int, int, int]:
-    return needs.memory_bytes, needs.milli_cpus, needs.gpus
+def _order_of(resources: ResourceRequest) -> tuple[int, int, int]:
+    return resources.memory_bytes, resources.milli_cpus, resources.gpus

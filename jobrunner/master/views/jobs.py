@@ -187,18 +187,18 @@ def job_status(
         user=job.submit.user,
         params=job.submit.params,
         command=job.submit.command,
-        needs=job.submit.needs,
+        resources=job.submit.resources,
         waiting_since_ms=reason.since_ms if reason else None,
         waiting_behind=reason.behind if reason else "",
         queue=job.submit.queue,
         priority=job.submit.priority,
         slots_max=job.submit.slots_max,
-        untold=tuple(sorted({one.sink for one in state.outbox.pending.get(job.submit.job, ())})),
+        undelivered=tuple(sorted({one.sink for one in state.outbox.pending.get(job.submit.job, ())})),
         sources=job.submit.sources,
         written=job.written,
         ahead=reason.ahead if reason else (),
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
-        lock=external_lock_status(state, job) if job.submit.guard else None,
+        lock=external_lock_status(state, job) if job.submit.lock_service else None,
         excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients reject the field.
     )
 
@@ -403,17 +403,17 @@ def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[W
 # --- the cluster ------------------------------------------------------------------------------------------------------
 
 
-def explain_unsatisfiable(state: MasterState, needs: ResourceRequest) -> str:
+def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str:
     """Explain why no live or recently lost worker can satisfy the resource request, or return "".
 
     Any request is accepted while no worker is known.
     """
-    if needs == DEFAULT_REQUEST or not state.assigned.shapes:
+    if resources == DEFAULT_REQUEST or not state.assigned.shapes:
         return ""
     shapes = {**state.assigned.shapes, **{(one.slots, one.capacity): 0 for one in state.sessions.lost.values()}}
-    if fits_any(needs, shapes):
+    if fits_any(resources, shapes):
         return ""
-    return f"each task needs {needs}, but {describe_workers(shapes)}"
+    return f"each task needs {resources}, but {describe_workers(shapes)}"
 
 
 def outputs_needed(state: MasterState, session: SessionId) -> int:

@@ -65,10 +65,10 @@ def wait_reason(
         return _commit_task_reason(state, job, due, since_ms)
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
-    needs, shapes = job.submit.needs, state.assigned.shapes
-    if not fits_any(needs, shapes):
-        return WaitReason(f"a worker with {needs} for each task", since_ms, describe_workers(shapes))
-    resource = _capacity_for(job) if needs != DEFAULT_REQUEST and needs_extra_resources(job, shapes) else ""
+    resources, shapes = job.submit.resources, state.assigned.shapes
+    if not fits_any(resources, shapes):
+        return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
+    resource = _capacity_for(job) if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes) else ""
     resource = _whole_worker_for(job) or resource
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
@@ -105,7 +105,7 @@ def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStat
         return None
     from jobrunner.external_locks.address import parse_external_lock  # Lazy: rarely needed.
 
-    address = parse_external_lock(lock.guard)
+    address = parse_external_lock(lock.lock_service)
     return ExternalLockStatus(address.lock_name(lock.output), address.shown, lock.state, lock.since_ms)
 
 
@@ -113,7 +113,7 @@ def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
     lock = external_lock_status(state, job)
     assert lock is not None
     detail = state.external_locks.locks[job.submit.job].detail
-    return WaitReason(f"the lock {lock.name} at {lock.guard}{detail and ', '}{detail}", lock.since_ms)
+    return WaitReason(f"the lock {lock.name} at {lock.lock_service}{detail and ', '}{detail}", lock.since_ms)
 
 
 # --- commit tasks ----------------------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ def _slot_of(job: JobRecord) -> str:
 
 def _capacity_for(job: JobRecord) -> str:
     queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
-    return f"capacity for {job.submit.needs} {queue}at one worker"
+    return f"capacity for {job.submit.resources} {queue}at one worker"
 
 
 def _whole_worker_for(job: JobRecord) -> str:

@@ -69,7 +69,7 @@ def reject_with_missing_data(me: MemberState, request: PreVoteRequest) -> PreVot
     else:
         assert me.snapshot is not None, log.first_index
         offset = request.offset if request.snapshot_index == me.snapshot.index else 0
-        missing = read_chunk(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_piece_bytes)
+        missing = read_chunk(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_chunk_bytes)
     return PreVoteReply(request.term, False, missing, log.last_index, log.last_term)
 
 

@@ -122,6 +122,6 @@ class RaftSettings(msgspec.Struct, frozen=True):
     # Take a snapshot after applying this many bytes of entries.
     snapshot_bytes: int = 4_194_304
     snapshot_entries: int = 100_000  # Also take one after this many entries.
-    snapshot_piece_bytes: int = 262_144
+    snapshot_chunk_bytes: int = 262_144
     # Entries retained after a snapshot, so that a slow follower can catch up from the log.
     trailing_entries: int = 10_000

@@ -311,7 +311,7 @@ def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
     """Send one snapshot chunk and pause until it is acknowledged, so that a slow follower delays no other."""
     assert progress.snapshot is not None
     chunk = read_chunk(
-        progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_piece_bytes
+        progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_chunk_bytes
     )
     me.send_now.append(Send(member, chunk, bulk=True))
     progress.paused = True

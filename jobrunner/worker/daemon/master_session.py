@@ -107,7 +107,7 @@ class MasterSession:
         self._hello = hello
         # A report must fit in a frame and a log entry. A larger one would be rejected and retried forever.
         self._bytes_max = min(settings.limits.frame_bytes_max, settings.raft.bulk_bytes_max) // 2
-        self._heartbeat_s = settings.session.beat_ms / 1000
+        self._heartbeat_s = settings.session.heartbeat_ms / 1000
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
         self._batching: asyncio.TimerHandle | None = None
@@ -148,7 +148,7 @@ class MasterSession:
             blocks = await self._owner.find_blocks()
             registered = await self._call(self._hello, Registered)
             self._core.registered(registered.session, registered.epoch)
-            self._heartbeat_s = registered.beat_ms / 1000
+            self._heartbeat_s = registered.heartbeat_ms / 1000
             logger.info("session %d of epoch %d", registered.session, registered.epoch)
             failpoint("worker.registered")
             self._owner.on_session_begun()
@@ -194,7 +194,7 @@ class MasterSession:
             else:
                 assert isinstance(response, WorkerHeartbeatAck), response
                 core.leader(response.epoch)
-                self._heartbeat_s = response.beat_ms / 1000 or self._heartbeat_s
+                self._heartbeat_s = response.heartbeat_ms / 1000 or self._heartbeat_s
             # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_s):

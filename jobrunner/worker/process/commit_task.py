@@ -165,7 +165,7 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
         thread.start()
     for path, url, check in checks:
         if path not in risky:
-            run(path, check, 1 if is_local(url) else plan.output_settings.publish_tries_max)
+            run(path, check, 1 if is_local(url) else plan.output_settings.publish_attempts_max)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}

@@ -17,7 +17,7 @@ from tests.support.crash_cluster import Text, check_no_temporary_files, check_ou
 from tests.support.crash_jobs import bad, number_job
 
 # Job settings: few retries, a short timeout and small log limits.
-JOB_SETTINGS = {"attempt.faults_max": 2, "attempt.timeout_ms": 3000, "attempt.log_bytes_max": 65_536}
+JOB_SETTINGS = {"attempt.failures_max": 2, "attempt.timeout_ms": 3000, "attempt.log_bytes_max": 65_536}
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def check_failed(
     cluster: LocalCluster, job: str, output: Path, *, stage: str, cause: str, attempts: int, words: str
 ) -> dict[str, Any]:
     """Check that the job failed with `cause`, that `status` and `logs` report it, and that no output is visible."""
-    cluster.client.job(job).ended(120, tidy=True)
+    cluster.client.job(job).ended(120, cleanup=True)
     shown: dict[str, Any] = json.loads(jobrunner(cluster, "status", job, "--json").stdout)
     assert shown["state"] == "failed"
     assert shown["error"]["kind"] == cause and words in shown["error"]["message"]
@@ -124,7 +124,7 @@ def test_transient_failure_is_retried(cluster: LocalCluster, client: Client, tmp
     text = bad_text(tmp_path / "in")
     params = {"how": how, "once": tmp_path / "once"}
     handle = client.submit(bad, input=text.directory, output=tmp_path / "out", reducers=2, params=params)
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     check_output(cluster, status, text)
     maps = status.stages[0].attempts
     assert maps["failed"] == 1
@@ -134,7 +134,7 @@ def test_captured_user_output_is_bounded(cluster: LocalCluster, client: Client, 
     """Ten megabytes of stdout per task would fill the disk in a job with thousands of tasks."""
     text = bad_text(tmp_path / "in")
     handle = client.submit(bad, input=text.directory, output=tmp_path / "out", reducers=2, params={"how": "shout"})
-    check_output(cluster, handle.ended(120, tidy=True), text)
+    check_output(cluster, handle.ended(120, cleanup=True), text)
     (log,) = (cluster.directory / "jobs" / handle.id / "logs").rglob("stdout")
     kept = log.read_bytes()
     limit = int(str(JOB_SETTINGS["attempt.log_bytes_max"]))
@@ -154,7 +154,7 @@ def test_kill_leaves_no_process(cluster: LocalCluster, tmp_path: Path) -> None:
     killed = jobrunner(cluster, "kill", job)
     assert killed.returncode == 0, killed.stderr
     wait_until(lambda: not any(running(number) for number in numbers), what="the end of every process")
-    status = cluster.client.job(job).ended(120, tidy=True)
+    status = cluster.client.job(job).ended(120, cleanup=True)
     assert status.state == JobState.KILLED
     assert jobrunner(cluster, "wait", job).returncode == 4
     assert not (tmp_path / "out").exists()

@@ -25,5 +25,5 @@ def test_tiny_job_completes_after_its_worker_dies(cluster: LocalCluster, tmp_pat
     (worker,) = {one.id for one in cluster.status().workers if any(handle.id in running for running in one.running)}
     cluster.kill_worker(worker)
     gate.open(stage)
-    check_output(cluster, handle.ended(120, tidy=True), text)
+    check_output(cluster, handle.ended(120, cleanup=True), text)
     assert not any(one.attempts["failed"] for one in handle.status().stages)

@@ -60,7 +60,7 @@ def test_wall_clock_jumps_do_not_expire_leases_or_stall_jobs(tmp_path: Path) -> 
             assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
             assert client.transfer(heir) == heir  # To a master whose clock is two hours behind.
             jump(clocks, {f"master-{heir}": HOUR_S, f"master-{other}": -HOUR_S, "worker-0": HOUR_S})
-            status = job.ended(120, tidy=True)
+            status = job.ended(120, cleanup=True)
             lock.check()
             assert lock.token == token
             (held,) = client.locks("clock").locks

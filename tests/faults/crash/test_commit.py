@@ -54,7 +54,7 @@ class Testbed:
         replace = point == "commit.replace.moved"
         output = self.new_output()
         if replace:
-            self.submit(output).ended(120, tidy=True)
+            self.submit(output).ended(120, cleanup=True)
         self.faults.arm(point, action)
         return self.submit(output, replace=replace)
 
@@ -81,7 +81,7 @@ def field(shared: Testbed) -> Iterator[Testbed]:
 def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -> None:
     """Every step must be idempotent from any point of interruption, or a kill would lose or duplicate output."""
     handle = field.submit_armed(point, "kill")
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     assert field.faults.fired(point)
     check_output(field.cluster, status, field.text)
 
@@ -93,7 +93,7 @@ def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) ->
     """Unlike a process kill, this leaves no agent to report the failure."""
     handle = field.submit_armed(point, "pause")
     kill_worker_of(field.cluster, field.faults.wait_paused(point))
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     check_output(field.cluster, status, field.text)
 
 
@@ -104,7 +104,7 @@ def test_zombie_worker_does_not_modify_output(field: Testbed, point: str) -> Non
     slot = field.faults.wait_paused(point)
     worker = worker_of(field.cluster, slot)
     stopped = field.cluster.pause(field.cluster.workers[worker])
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     check_output(field.cluster, status, field.text)
     before = names_and_times(Path(status.output))
     # Resume the slot alone first: with its agent still paused, it runs as far as it can.
@@ -133,7 +133,7 @@ def test_refused_publication_is_retracted_despite_faults(field: Testbed, point: 
     end_stopped([slot])
     if action == "pause":
         kill_worker_of(field.cluster, field.faults.wait_paused(point))
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     assert field.faults.fired(point)
     assert status.state == JobState.FAILED and status.error is not None
     assert str(foreign) in status.error.message
@@ -150,7 +150,7 @@ def test_decision_survives_leader_kill(field: Testbed, point: str) -> None:
     """An applied entry is replicated, so the other masters continue from it without redoing work."""
     field.faults.arm(point, "kill")
     handle = field.submit()
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     field.faults.wait_fired(point)  # The corruption check is periodic, so it may fire after the job ends.
     check_output(field.cluster, status, field.text)
     assert_nothing_was_lost(status)
@@ -162,7 +162,7 @@ def test_leader_paused_at_decision_is_fenced_after_resuming(field: Testbed, poin
     field.faults.arm(point, "pause")
     handle = field.submit()
     leader = field.faults.wait_paused(point)
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     check_output(field.cluster, status, field.text)
     end_stopped([leader])
     make_ready(field.cluster)
@@ -176,7 +176,7 @@ def test_killing_worker_and_leader_during_publication_leaves_one_output(field: T
     slot = field.faults.wait_paused("commit.publish.after")
     field.cluster.kill_leader()
     kill_worker_of(field.cluster, slot)
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     check_output(field.cluster, status, field.text)
 
 
@@ -185,7 +185,7 @@ def test_python_reducer_uses_same_commit_path(field: Testbed) -> None:
     output = field.new_output()
     field.faults.arm("commit.attempt.written", "kill")
     handle = field.cluster.client.submit(slow_reduce, input=[field.text.directory], output=output, reducers=2)
-    check_output(field.cluster, handle.ended(120, tidy=True), field.text)
+    check_output(field.cluster, handle.ended(120, cleanup=True), field.text)
     assert field.faults.fired("commit.attempt.written")
 
 

@@ -33,7 +33,7 @@ FEW_S = 30.0  # Generous for a busy machine; an election takes two or three seco
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     settings = {"locks.history_bytes_max": 16_384, "raft.segment_bytes_max": 1_048_576,
-                "raft.snapshot_piece_bytes": 65_536, "raft.election_ms": int(1000 * ELECTION_S)}  # fmt: skip
+                "raft.snapshot_chunk_bytes": 65_536, "raft.election_ms": int(1000 * ELECTION_S)}  # fmt: skip
     with world(tmp_path_factory.mktemp("consensus"), seed="consensus", workers=0, settings=settings) as made:
         yield made
 
@@ -52,7 +52,7 @@ def new_client(running: World, *slots: int, past_proxy: bool = False) -> Iterato
     """Yield a client that is configured with only these masters."""
     masters = [running.cluster.masters[master_id] for master_id in slots or (0, 1, 2)]
     addresses = [daemon.listen if past_proxy else daemon.address for daemon in masters]
-    settings = {"limits.reach_timeout_ms": 60_000, "limits.call_timeout_ms": 30_000}
+    settings = {"limits.connect_timeout_ms": 60_000, "limits.call_timeout_ms": 30_000}
     with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
         yield client
 
@@ -266,7 +266,7 @@ def test_watch_from_compacted_revision_fails_on_every_leader(running: World) -> 
 
 def test_request_without_response_reports_unknown_outcome(running: World) -> None:
     """A request that may still be applied must never be reported as failed."""
-    settings = {"limits.reach_timeout_ms": 600, "limits.call_timeout_ms": 300}
+    settings = {"limits.connect_timeout_ms": 600, "limits.call_timeout_ms": 300}
     addresses = [daemon.address for daemon in running.cluster.masters]
     with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
 

@@ -35,7 +35,7 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
             wait_until(lambda: not cluster.masters[master_id].alive, what="the end of the altered master")
             assert "state differs" in log_of(cluster, master_id)
             gate.touch()
-            check_output(cluster, handle.ended(120, tidy=True), text)
+            check_output(cluster, handle.ended(120, cleanup=True), text)
             before = log_of(cluster, master_id).count("must not run on this directory again")
             cluster.start_missing(wait=False)
             wait_until(lambda: log_of(cluster, master_id).count("must not run on this directory again") > before,

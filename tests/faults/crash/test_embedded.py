@@ -55,7 +55,7 @@ def embedded(directory: Path, map_s: float | str, *, nohup: bool = False, module
     (directory / "in.txt").write_text("a\nb\na\n")
     words = ["run", str(directory / "job.py"), str(directory / "in.txt"), "--output", str(directory / "out"),
              "--slots", "1", "--param", f"map_s={map_s}", "--param", f"begun={directory}/begun",
-             "--reach-timeout", "10"]  # fmt: skip
+             "--connect-timeout", "10"]  # fmt: skip
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Behave the same when pytest itself runs under nohup.
     process = subprocess.Popen(
         ["nohup"] * nohup + [sys.executable, "-m", "jobrunner", *words],

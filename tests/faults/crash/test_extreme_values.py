@@ -67,7 +67,7 @@ def count(cluster: LocalCluster, directory: Path, *files: list[int]) -> JobStatu
     for number, amounts in enumerate(files):
         (directory / "in" / f"{number}.txt").write_text("".join(f"{amount}\n" for amount in amounts))
     handle = cluster.client.submit(counting_jobs.job, input=directory / "in", output=directory / "out")
-    return handle.ended(120, tidy=True)
+    return handle.ended(120, cleanup=True)
 
 
 def assert_no_master_failed(cluster: LocalCluster) -> None:
@@ -103,7 +103,7 @@ def test_task_counter_beyond_64_bits_fails_job_naming_counter(cluster: LocalClus
 def test_oversized_report_fails_its_job(cluster: LocalCluster, tmp_path: Path, chars: int) -> None:
     (tmp_path / "in.txt").write_text(f"{chars}\n")
     handle = cluster.client.submit(counting_jobs.wide_table, input=tmp_path / "in.txt", output=tmp_path / "out")
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     assert status.error is not None and "column names" in status.error.message
 
 

@@ -22,7 +22,7 @@ def test_diamond_broadcast_and_two_outputs_survive_killed_worker(tmp_path: Path)
         cluster.kill_worker(owners["sales", next(shared)])
         wait_until(lambda: any(one.attempts["lost"] for one in handle.status().stages), what="the loss of the worker")
         gate.touch()
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
     assert status.state == JobState.COMMITTED, status
     assert status.stages[0].attempts["started"] > 6, "the shared parent did not run again"
     assert all(stage.attempts["failed"] == 0 for stage in status.stages)

@@ -42,7 +42,7 @@ def add_behind_proxy(running: World, master_id: int) -> None:
     daemon.address = running.network.listen(master_id, daemon.bound)
     running.network.know(daemon.member, master_id)
     cluster.write()
-    add_master(cluster.path, master_id, reach_s=60, log=print)
+    add_master(cluster.path, master_id, timeout_s=60, log=print)
 
 
 def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path) -> None:

@@ -139,7 +139,7 @@ def test_command_under_lock_is_killed_when_masters_are_unresponsive(cluster: Loc
     """Once the masters resume they may grant the lock to another client, so the command must have stopped writing."""
     pids = tmp_path / "pids"
     script = f"(echo $$; sleep 600 & echo $!) > {pids}.new; mv {pids}.new {pids}; echo $JOBRUNNER_LOCK_TOKEN; sleep 600"
-    command = lock_command(cluster, "silent", "--ttl", "2", "--reach-timeout", "20", script)
+    command = lock_command(cluster, "silent", "--ttl", "2", "--connect-timeout", "20", script)
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     stopped: list[int] = []
     try:
@@ -214,7 +214,7 @@ def test_job_and_client_exclude_each_other_from_output(cluster: LocalCluster, cl
     with client.lock(f"output:{output}"), pytest.raises(OutputBusy):
         client.submit(wordcount, input=[text.directory], output=output)
     handle = client.submit(wordcount, input=[text.directory], output=output)
-    assert handle.ended(120, tidy=True).output == str(output)
+    assert handle.ended(120, cleanup=True).output == str(output)
     check_no_temporary_files(output)
     with client.lock(f"output:{output}", wait=0):
         pass

@@ -33,7 +33,7 @@ def test_only_unannounced_losses_fail_job(cluster: LocalCluster, tmp_path: Path,
             wait_until(lambda pid=worker.pid: process_state(pid) in ("", "Z"), what="the worker's exit")
             cluster.start_missing()
         gate.open("map")
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
     if how is signal.SIGTERM:
         check_output(cluster, status, text)
         return

@@ -79,7 +79,7 @@ class Testbed:
     def check(self, handle: JobHandle, *, timeout_s: float = 120.0) -> JobStatus:
         if handle.id in self.gates:
             self.open_gate(handle)
-        status = handle.ended(timeout_s, tidy=True)
+        status = handle.ended(timeout_s, cleanup=True)
         check_output(self.cluster, status, self.text)
         return status
 

@@ -52,7 +52,7 @@ class Testbed:
 
     def check(self, handle: JobHandle, gate: Path) -> None:
         gate.touch()
-        check_output(self.cluster, handle.ended(120, tidy=True), self.text)
+        check_output(self.cluster, handle.ended(120, cleanup=True), self.text)
 
     def follower(self) -> MasterInfo:
         info = self.cluster.status()
@@ -216,7 +216,7 @@ def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(tmp_path: 
         with restored.client.lock("orders", wait=30) as lock:
             assert lock.token > token + (1 << 40)
         gate.touch()
-        status = restored.client.job(handle.id).ended(120, tidy=True)
+        status = restored.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)
 
 
@@ -246,7 +246,7 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
         with cluster.client.lock("orders", wait=30) as lock:
             assert lock.token > token + (1 << 40)
         gate.touch()
-        status = cluster.client.job(handle.id).ended(120, tidy=True)
+        status = cluster.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)
         maps = next(stage for stage in status.stages if stage.name == "map")
         assert maps.attempts["started"] == maps.tasks, "map output on the workers' disks was not taken again"

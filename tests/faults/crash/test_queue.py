@@ -38,7 +38,7 @@ def test_job_backlog_does_not_crash_worker_across_failover(tmp_path: Path) -> No
         wait_until(lambda: done(JOBS), what="all jobs")
         assert peak <= PROCESSES_MAX
         for job, output in zip(jobs, outputs, strict=True):
-            assert job.ended(60, tidy=True).state == JobState.COMMITTED
+            assert job.ended(60, cleanup=True).state == JobState.COMMITTED
             assert read_counts(output) == text.counts
         check_no_temporary_files(outputs[0])
         assert [one.pid for one in cluster.status().workers] == [worker.pid]

@@ -47,7 +47,7 @@ def idle_connections(cluster: LocalCluster) -> Iterator[None]:
 
 def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) -> None:
     """Regression test: idle connections were never closed, so masters refused clients and crashed with EMFILE."""
-    settings = {"raft.segment_bytes_max": 4096, "raft.snapshot_bytes": 16_384, "limits.reach_timeout_ms": 20_000}
+    settings = {"raft.segment_bytes_max": 4096, "raft.snapshot_bytes": 16_384, "limits.connect_timeout_ms": 20_000}
     (tmp_path / "in.txt").write_text("line\n")
     with few_descriptors():
         cluster = cluster_for(tmp_path, settings=settings, masters=3, workers=1, slots=1)

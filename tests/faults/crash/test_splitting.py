@@ -31,7 +31,7 @@ def test_job_survives_worker_kill_during_merges(tmp_path: Path) -> None:
             return handle.status().state in (JobState.COMMITTED, JobState.FAILED)
 
         wait_until(ended, timeout_s=120, what="the end of the job")
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
         check_output(cluster, status, text)
         stages = {stage.name: stage for stage in status.stages}
         assert stages["map"].attempts["started"] > 8

@@ -22,7 +22,7 @@ def test_job_survives_worker_and_leader_kill_in_last_step(tmp_path: Path) -> Non
         cluster.kill_worker(0)
         cluster.kill_leader()
         gate.touch()
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
         check_output(cluster, status, text)
         stages = {stage.name: stage for stage in status.stages}
         assert stages["1-map"].attempts["started"] > 6 and stages["1-reduce"].attempts["started"] > 4

@@ -54,6 +54,6 @@ def test_only_one_of_two_finished_attempts_counts(
         wait_until(lambda: stage_of(handle, stage).attempts["superseded"], what="a result")
     finally:
         os.kill(agent.pid, signal.SIGCONT)
-    check_output(cluster, handle.ended(120, tidy=True), text)
+    check_output(cluster, handle.ended(120, cleanup=True), text)
     ended = stage_of(handle, stage).attempts
     assert (ended["failed"], ended["lost"]) == (0, 0)

@@ -79,7 +79,7 @@ class Run:
 
     def check(self, text: Text | None = None) -> dict[str, StageStatus]:
         """Check that the job commits with correct output, and return its stages."""
-        status = self.handle.ended(120, tidy=True)
+        status = self.handle.ended(120, cleanup=True)
         check_output(self.cluster, status, text or self.text)
         return {stage.name: stage for stage in status.stages}
 
@@ -180,7 +180,7 @@ def test_zombie_worker_does_not_modify_replaced_output(
         second = client.submit(
             held, input=text.directory, output=first.output, reducers=2, params=params, if_exists="replace"
         )
-        check_output(cluster, second.ended(120, tidy=True), text)
+        check_output(cluster, second.ended(120, cleanup=True), text)
     before = hashes(first.output)
     if slots_first:  # They finish writing and request a seal before the agent learns that its session has ended.
         cluster.resume(pids[1:])
@@ -214,7 +214,7 @@ def test_setup_resumed_after_job_end_leaves_no_files(cluster: LocalCluster, tmp_
     slots = stopped_slots(cluster, 0)
     pids = cluster.pause(cluster.workers[0])
     run.handle.kill()
-    assert run.handle.ended(120, tidy=True).state == JobState.KILLED
+    assert run.handle.ended(120, cleanup=True).state == JobState.KILLED
     check_no_temporary_files(run.output)
     cluster.resume(slots)
     wait_until(lambda: [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="the stage made again")
@@ -276,7 +276,7 @@ def test_nondeterministic_map_fails_job_after_seal(cluster: LocalCluster, tmp_pa
     cluster.kill_worker(1)
     run.wait_for("reduce", lambda stage: stage.attempts["lost"] > 0, "lost reduces")
     run.gate.open("reduce")
-    status = run.handle.ended(120, tidy=True)
+    status = run.handle.ended(120, cleanup=True)
     assert status.state == JobState.FAILED
     assert status.error is not None and status.error.kind == "not_deterministic"
     assert "your map is not deterministic" in status.error.message
@@ -302,7 +302,7 @@ def test_changed_input_fails_job_naming_file(cluster: LocalCluster, tmp_path: Pa
     with (run.text.directory / "007.txt").open("a") as file:
         file.write("more\n")
     run.gate.open("map")
-    status = run.handle.ended(120, tidy=True)
+    status = run.handle.ended(120, cleanup=True)
     assert status.state == JobState.FAILED
     assert status.error is not None and status.error.kind == "input_changed"
     assert "007.txt" in status.error.message
@@ -342,7 +342,7 @@ def test_full_worker_disk_is_retried_elsewhere_or_fails_cleanly(tmp_path: Path) 
         text = make_text(tmp_path / "in", files=4, lines=60, slow=0)
         with Client.from_dir(cluster.directory, settings=EACH_FILE_A_MAP) as client:
             handle = client.submit(large, input=text.directory, output=tmp_path / "out", reducers=2)
-            status = handle.ended(120, tidy=True)
+            status = handle.ended(120, cleanup=True)
             failed = [info for info in handle.attempts(failed_only=True) if info.state == "storage"]
         assert failed, "the disk was never full"
         for info in failed:

@@ -302,7 +302,7 @@ class Campaign:
             parameters = msgspec.json.decode(msgspec.json.encode(parameters), type=route.parameters)
         except _UNSENDABLE:
             return
-        source = SimpleNamespace(ask=self.master.requests.handle, settings=SETTINGS, cluster_id="c")
+        source = SimpleNamespace(call=self.master.requests.handle, settings=SETTINGS, cluster_id="c")
         with contextlib.suppress(*() if known else (JobrunnerError,)):
             answer = await route.handler(source, parameters, Caller(WebRole.OPERATE))
             if isinstance(answer, TextResponse):

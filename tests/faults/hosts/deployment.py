@@ -35,7 +35,7 @@ Role = Literal["master", "worker"]
 Deploy = Callable[..., "Deployment"]  # The fixture `deploy`, with the arguments of `Deployment.start`.
 
 MASTER_PORT, WORKER_PORT = 7100, 7200
-SETTINGS = {"worker.slots": 1, "session.ttl_ms": 4000, "session.beat_ms": 400, "attempt.speculation_percent": 0}
+SETTINGS = {"worker.slots": 1, "session.ttl_ms": 4000, "session.heartbeat_ms": 400, "attempt.speculation_percent": 0}
 INSTALL = "sudo python3 -m venv /opt/jobrunner && sudo /opt/jobrunner/bin/pip install --quiet '.[tls]'"
 _LOG_CHARS = 6_000
 _QUERY_PAUSE_S = 0.1  # Tests poll, and each query makes a TLS handshake.

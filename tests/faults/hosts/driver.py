@@ -20,5 +20,5 @@ if __name__ == "__main__":
         for line in sys.stdin:
             job = Job(map=stamp, reduce=Max())
             options = {"params": {"round": int(line)}, "reducers": 3, "if_exists": "replace"}
-            status = client.submit(job, input=source, output=output, **options).ended(150, tidy=True)
+            status = client.submit(job, input=source, output=output, **options).ended(150, cleanup=True)
             print(json.dumps([status.state, status.error and status.error.message]), flush=True)

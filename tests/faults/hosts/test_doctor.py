@@ -235,7 +235,7 @@ def test_lost_worker_is_reported_until_forgotten(deploy: Deploy) -> None:
     assert problems(cluster) == [none]
 
     cluster["a"].kill("master")
-    assert cluster.jobrunner("doctor", "--reach-timeout", "0.5", check=False).returncode == 3
+    assert cluster.jobrunner("doctor", "--connect-timeout", "0.5", check=False).returncode == 3
 
 
 @pytest.mark.parametrize("arguments", [["nosuch://x/y"], ["s3:/bucket"], ["sftp://a:secret@b/c"], ["--timeout", "0"]])

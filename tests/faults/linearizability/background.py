@@ -73,7 +73,7 @@ class Jobs:
                         job_id=job_id,
                     )
                 )  # fmt: skip
-                status = _with_retries(lambda handle=handle: handle.ended(_JOB_S, tidy=True))  # type: ignore[misc]
+                status = _with_retries(lambda handle=handle: handle.ended(_JOB_S, cleanup=True))  # type: ignore[misc]
                 assert status.state == JobState.COMMITTED, status
                 assert read_counts(output) == self._text.counts
                 report = verify_output(str(output))

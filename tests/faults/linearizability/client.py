@@ -18,7 +18,7 @@ from jobrunner.cluster.directory import ClusterDir
 from jobrunner.protocol.client import AttemptInfo
 from tests.faults.linearizability.history import JOBS, KEYS, LINES, LOCKS, WINNERS, Recorder
 
-SETTINGS = {"limits.reach_timeout_ms": 1500, "limits.call_timeout_ms": 500}
+SETTINGS = {"limits.connect_timeout_ms": 1500, "limits.call_timeout_ms": 500}
 EPOCH_S = 4.0
 KEYS_AT_ONCE, LOCKS_AT_ONCE = 3, 2
 LOCK_TTL_S = 2.0

@@ -30,10 +30,10 @@ ROOT = Path(__file__).parents[3]
 # Short leases, frequent snapshots and segment rotation, and so little log retention that a brief outage needs a
 # snapshot.
 SETTINGS: dict[str, object] = {
-    "session.ttl_ms": 2000, "session.beat_ms": 200, "input.split_files_max": 1,
+    "session.ttl_ms": 2000, "session.heartbeat_ms": 200, "input.split_files_max": 1,
     "cluster.start_timeout_ms": 120_000,
     "raft.snapshot_entries": 100, "raft.trailing_entries": 20, "raft.segment_bytes_max": 65_536,
-    "raft.snapshot_piece_bytes": 4096,
+    "raft.snapshot_chunk_bytes": 4096,
 }  # fmt: skip
 
 

@@ -24,8 +24,8 @@ OTHER_NAME = "other.example"  # This browser resolves it to localhost, simulatin
 WAIT_MS = 60_000  # The machine may be busy with other tests.
 expect.set_options(timeout=WAIT_MS)
 # One map task per file, so that tests can count them.
-SETTINGS = {"input.split_files_max": 1, "attempt.faults_max": 2, "attempt.speculation_percent": 0,
-            "session.ttl_ms": 2000, "session.beat_ms": 200, "cluster.start_timeout_ms": 120_000}  # fmt: skip
+SETTINGS = {"input.split_files_max": 1, "attempt.failures_max": 2, "attempt.speculation_percent": 0,
+            "session.ttl_ms": 2000, "session.heartbeat_ms": 200, "cluster.start_timeout_ms": 120_000}  # fmt: skip
 
 
 @pytest.fixture(scope="package")  # Its event loop would interfere with other packages' clusters.

@@ -27,7 +27,7 @@ def jobs(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> dic
     done = cluster.client.submit(
         WORDS, input=write_input(home, *["a b c"] * 6, name="words"), output=home / "done", reducers=4
     )
-    return {"failed": failed.ended(60, tidy=True).id, "done": done.ended(60, tidy=True).id}
+    return {"failed": failed.ended(60, cleanup=True).id, "done": done.ended(60, cleanup=True).id}
 
 
 VIEWS = ["", "?job={failed}", "?job={done}", "?job={failed}&attempt=map/1/1", "?view=cluster", "?view=locks"]
@@ -59,7 +59,7 @@ def test_tabs_share_one_event_stream(cluster: LocalCluster, tmp_path: Path, visi
     handle = cluster.client.submit(
         EMPTY, input=write_input(tmp_path, "a"), output=tmp_path / "out", reducers=1, name="tabs"
     )
-    handle.ended(60, tidy=True)
+    handle.ended(60, cleanup=True)
     for page in pages:
         expect(page.locator("tr", has_text="tabs")).to_contain_text("committed")
     assert len(streams) == 1

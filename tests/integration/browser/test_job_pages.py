@@ -20,7 +20,7 @@ def failed(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> s
     handle = cluster.client.submit(
         FAILS, input=write_input(home, "1", RECORD, "3"), output=home / "out", reducers=1, name="numbers"
     )
-    handle.ended(60, tidy=True)
+    handle.ended(60, cleanup=True)
     return handle.id
 
 
@@ -73,7 +73,7 @@ def test_user_content_is_never_rendered_as_markup(cluster: LocalCluster, tmp_pat
         output=home / "out",
         reducers=1,
     )
-    handle.ended(60, tidy=True)
+    handle.ended(60, cleanup=True)
     visitor = visit()
     visitor.context.on("dialog", lambda dialog: visitor.wrong.append(dialog.message))
     page = visitor.open(f"?job={handle.id}")
@@ -114,7 +114,7 @@ def test_all_controls_are_keyboard_accessible(failed: str, visit: Visit) -> None
 
 def test_shared_link_shows_same_view(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     handle = cluster.client.submit(WORDS, input=write_input(tmp_path, "a b", "b"), output=tmp_path / "out", reducers=1)
-    handle.ended(60, tidy=True)
+    handle.ended(60, cleanup=True)
     page = visit().open(f"?job={handle.id}")
     canvas = page.locator("job-timeline .u-over").first
     box = canvas.bounding_box()

@@ -26,7 +26,7 @@ def fixed(cluster: LocalCluster) -> Iterator[None]:
 def test_failed_attempt_log_outlives_its_worker(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     """Workers with failures often die, which is when their logs are needed most."""
     handle = cluster.client.submit(FAILS, input=write_input(tmp_path, "BAD"), output=tmp_path / "out", reducers=1)
-    handle.ended(60, tidy=True)
+    handle.ended(60, cleanup=True)
     page = visit(tolerated=LOSSES).open(f"?job={handle.id}&attempt=map/0/1")
     expect(page.locator("log-text pre")).to_contain_text("read BAD")
     for number in range(2):

@@ -65,7 +65,7 @@ def test_format_in_job_file_reads_and_prints(home: Path) -> None:
 
 def test_error_in_reader_shows_its_line_and_file(home: Path) -> None:
     (home / "job.py").write_text(FORMAT + JOB.format("Frames(';')"))
-    done = python(home, "-m", "jobrunner", "run", "job.py", "in", "--masters", "1", "--set", "attempt.faults_max=1")
+    done = python(home, "-m", "jobrunner", "run", "job.py", "in", "--masters", "1", "--set", "attempt.failures_max=1")
     assert done.returncode == 1
     assert 'job.py", line 12, in read' in done.stderr and f"Frames was reading {home / 'in'}" in done.stderr
     assert "formats/inputs.py" not in done.stderr

@@ -34,7 +34,7 @@ def submit(job, name="out"):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("imported") / "cluster"
-    with LocalCluster(masters=1, workers=2, slots=1, directory=directory, settings={"attempt.faults_max": 2}) as made:
+    with LocalCluster(masters=1, workers=2, slots=1, directory=directory, settings={"attempt.failures_max": 2}) as made:
         yield made
 
 

@@ -12,7 +12,7 @@ from tests.support.generated_jobs import COUNTERS, POISON, Case, Outcome
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1, settings={"attempt.faults_max": 1, "input.split_files_max": 1}) as made:
+    with LocalCluster(masters=1, workers=1, settings={"attempt.failures_max": 1, "input.split_files_max": 1}) as made:
         yield made
 
 

@@ -19,7 +19,7 @@ from tests.support.service_units import daemon, exec_start, machines, start_pod
 
 WRITES = 50
 SETTINGS = ["raft.election_ms=300"]
-IMPATIENT = {"limits.reach_timeout_ms": 3000}
+IMPATIENT = {"limits.connect_timeout_ms": 3000}
 
 
 class Machines:

@@ -34,7 +34,7 @@ LINES = ["a b", "bad c", "c a"]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("replay")
-    with LocalCluster(masters=1, workers=1, directory=home / "cluster", settings={"attempt.faults_max": 1}) as made:
+    with LocalCluster(masters=1, workers=1, directory=home / "cluster", settings={"attempt.failures_max": 1}) as made:
         yield made
 
 
@@ -47,7 +47,7 @@ def fail(cluster: LocalCluster, home: Path, where: str, job: Job = JOB) -> str:
     handle = cluster.client.submit(
         job, input=[home / "in"], output=home / "out", reducers=1, params={"poison": str(home / "poison")}
     )
-    error = handle.ended(60, tidy=True).error
+    error = handle.ended(60, cleanup=True).error
     assert error is not None and error.attempt is not None
     return error.attempt
 

@@ -18,7 +18,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("code")
     monkeypatch = pytest.MonkeyPatch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
-    with LocalCluster(masters=1, workers=1, directory=home / "cluster", settings={"attempt.faults_max": 1}) as made:
+    with LocalCluster(masters=1, workers=1, directory=home / "cluster", settings={"attempt.failures_max": 1}) as made:
         yield made
     monkeypatch.undo()
 

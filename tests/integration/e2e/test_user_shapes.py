@@ -184,7 +184,7 @@ def test_values_iterator_cannot_be_emitted_as_value() -> None:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    settings = load_settings(sets=["attempt.faults_max=1", "input.split_bytes=50"])
+    settings = load_settings(sets=["attempt.failures_max=1", "input.split_bytes=50"])
     with LocalCluster(masters=1, workers=1, slots=2, settings=settings) as made:
         yield made
 

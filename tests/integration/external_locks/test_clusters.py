@@ -21,10 +21,10 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module", params=KINDS)
-def guard(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LockServer]:
-    guard = request.param(tmp_path_factory.mktemp("guard"))
-    yield guard
-    guard.kill()
+def lock_service(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LockServer]:
+    lock_service = request.param(tmp_path_factory.mktemp("guard"))
+    yield lock_service
+    lock_service.kill()
 
 
 def count(line: str) -> Iterator[tuple[str, int]]:
@@ -37,15 +37,15 @@ def count(line: str) -> Iterator[tuple[str, int]]:
 class Scenario:
     """A job whose map task finishes when `go` is called. `lock` is its lock name as other tools spell it."""
 
-    def __init__(self, cluster: LocalCluster, guard: LockServer, tmp_path: Path) -> None:
+    def __init__(self, cluster: LocalCluster, lock_service: LockServer, tmp_path: Path) -> None:
         self._gate = tmp_path / "gate"
         (tmp_path / "input").write_text(f"{self._gate}\n")
         self.output = tmp_path / "out"
-        self.lock = f"{'' if guard.kind == 'consul' else '/'}jobs/{str(self.output).replace('/', ':')}"
-        self._cluster, self._guard = cluster, guard
+        self.lock = f"{'' if lock_service.kind == 'consul' else '/'}jobs/{str(self.output).replace('/', ':')}"
+        self._cluster, self._guard = cluster, lock_service
 
     def submit(self) -> JobHandle:
-        with Client.from_dir(self._cluster.directory, settings={"output.guard": self._guard.url}) as client:
+        with Client.from_dir(self._cluster.directory, settings={"output.external_lock": self._guard.url}) as client:
             id = client.submit(Job(map=count, reduce=Sum()), input=self.output.parent / "input", output=self.output).id
         return self._cluster.client.job(id)
 
@@ -64,64 +64,64 @@ def waits(handle: JobHandle) -> str:
     return waiting.partition(", ")[2] if waiting.startswith("the lock") else ""
 
 
-def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, guard: LockServer, tmp_path: Path) -> None:
-    life = Scenario(cluster, guard, tmp_path)
-    first = guard.want(life.lock)
+def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, lock_service: LockServer, tmp_path: Path) -> None:
+    life = Scenario(cluster, lock_service, tmp_path)
+    first = lock_service.want(life.lock)
     wait_until(lambda: first.is_held, what="the other tool's lock")
     handle = life.submit()
-    wait_until(lambda: waits(handle).startswith(f"held by {guard.holder}"), what="the reason")
+    wait_until(lambda: waits(handle).startswith(f"held by {lock_service.holder}"), what="the reason")
     assert handle.status().state == "queued" and [path.name for path in tmp_path.glob("*out*")] == [
         f".out.jr-{handle.id}-check"
     ]
     first.release()
     wait_until(lambda: runs(handle), what="the map")
-    second = guard.want(life.lock)
+    second = lock_service.want(life.lock)
     wait_until(lambda: second.has_requested, what="the other tool")
     assert not second.is_held
     life.go()
     wait_until(lambda: second.is_held, what="the other tool's turn")
     assert handle.status().state == "committed"
     second.release()
-    assert not guard.names(life.lock)
+    assert not lock_service.names(life.lock)
 
 
 def test_job_keeps_lock_across_leader_and_lock_service_crashes(
-    cluster: LocalCluster, guard: LockServer, tmp_path: Path
+    cluster: LocalCluster, lock_service: LockServer, tmp_path: Path
 ) -> None:
     """The new leader must resume the old leader's session instead of waiting for it to expire."""
-    life = Scenario(cluster, guard, tmp_path)
+    life = Scenario(cluster, lock_service, tmp_path)
     handle = life.submit()
     wait_until(lambda: runs(handle), what="the map")
-    names = guard.names(life.lock)
+    names = lock_service.names(life.lock)
     cluster.kill_leader()
     wait_until(lambda: (lock := handle.status().lock) and lock.state == "held", what="the new leader's lock")
-    assert guard.names(life.lock) == names
+    assert lock_service.names(life.lock) == names
     cluster.start_missing()
-    guard.kill()
+    lock_service.kill()
     wait_until(lambda: (lock := handle.status().lock) and lock.state == "in doubt", what="the doubt")
     life.go()
     wait_until(lambda: waits(handle) == "which cannot be reached: Connection refused", what="the reason")
     assert [stage.done for stage in handle.status().stages] == [1, handle.status().stages[1].tasks]
     assert not life.output.exists()
-    guard.start()
+    lock_service.start()
     handle.wait()
     wait_until(lambda: handle.status().lock is None, what="the release")
-    assert not guard.names(life.lock)
+    assert not lock_service.names(life.lock)
 
 
 def test_output_written_by_interim_lock_holder_is_not_overwritten(
-    cluster: LocalCluster, guard: LockServer, tmp_path: Path
+    cluster: LocalCluster, lock_service: LockServer, tmp_path: Path
 ) -> None:
-    life = Scenario(cluster, guard, tmp_path)
+    life = Scenario(cluster, lock_service, tmp_path)
     handle = life.submit()
     wait_until(lambda: runs(handle), what="the map")
-    other = guard.want(life.lock)
+    other = lock_service.want(life.lock)
     wait_until(lambda: other.has_requested, what="the other tool")
-    guard.revoke(life.lock)
+    lock_service.revoke(life.lock)
     wait_until(lambda: other.is_held, what="the other tool's lock")
     wait_until(lambda: (lock := handle.status().lock) and lock.state == "waiting", what="the loss")
     life.go()
-    wait_until(lambda: waits(handle).startswith(f"held by {guard.holder}"), what="the reason")
+    wait_until(lambda: waits(handle).startswith(f"held by {lock_service.holder}"), what="the reason")
     life.output.mkdir()
     (life.output / "theirs").write_text("precious")
     other.release()
@@ -138,7 +138,7 @@ def test_local_run_releases_lock_and_reports_lock_service_errors(tmp_path: Path)
 
     def run(url: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "jobrunner", "run", "job.py", "job.py", "--output", "out", "--if-exists",
-                   "replace", "--set", f"output.guard={url}"]  # fmt: skip
+                   "replace", "--set", f"output.external_lock={url}"]  # fmt: skip
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     try:

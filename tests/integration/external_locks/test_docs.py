@@ -17,7 +17,7 @@ def test_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyP
         directory = tmp_path / kind.kind
         directory.mkdir()
         servers.append(kind(directory))
-    addresses = [f"127.0.0.1:{guard.port}" for guard in servers]
+    addresses = [f"127.0.0.1:{lock_service.port}" for lock_service in servers]
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", addresses[0])
     try:
         (tmp_path / "page").mkdir()
@@ -27,5 +27,5 @@ def test_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyP
             dict(zip(("127.0.0.1:2379", "127.0.0.1:2181"), addresses, strict=True)),
         )
     finally:
-        for guard in servers:
-            guard.kill()
+        for lock_service in servers:
+            lock_service.kill()

@@ -187,7 +187,7 @@ class Run:
         assert read_counts(self.output) == self.text.counts
         report = verify_output(str(self.output))
         assert report.ok, report.problems
-        wait_until(lambda: not [p for p in self.output.parent.iterdir() if ".jr-" in p.name], what="a tidy job")
+        wait_until(lambda: not [p for p in self.output.parent.iterdir() if ".jr-" in p.name], what="cleanup")
         check_no_temporary_files(self.output)
 
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(400)
 @pytest.fixture(scope="module")
 def running(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> RayCluster:
     home = tmp_path_factory.mktemp("losses")
-    settings: dict[str, object] = {"ray.bind": "node", "ray.scale_ms": 200, "ray.leave_ms": 147_000}
+    settings: dict[str, object] = {"ray.bind": "node", "ray.scale_ms": 200, "ray.drain_margin_ms": 147_000}
     cluster = RayCluster(home, nodes.address, masters=3, workers=2, settings=settings)
     found = cluster.up()
     assert "warning" not in found.stderr

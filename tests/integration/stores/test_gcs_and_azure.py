@@ -54,7 +54,7 @@ def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: lis
     for point in points:
         torn.faults.arm(point, "kill")
     with Poller(torn.store, path, torn.text.counts):
-        status = torn.submit(path).ended(240, tidy=True)
+        status = torn.submit(path).ended(240, cleanup=True)
     assert all(map(torn.faults.fired, points))
     torn.check(status)
     assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
@@ -63,11 +63,11 @@ def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: lis
 def test_output_is_replaced_or_rejected_before_any_work(torn: Testbed) -> None:
     """A store without conditional overwrites could lose another job's output."""
     path = torn.new_output()
-    status = torn.submit(path).ended(240, tidy=True)
+    status = torn.submit(path).ended(240, cleanup=True)
     if torn.replaces:
         torn.faults.arm("commit.replace.moved", "kill")
         with Poller(torn.store, path, torn.text.counts, replaces=True):
-            status = torn.submit(path, replace=True).ended(240, tidy=True)
+            status = torn.submit(path, replace=True).ended(240, cleanup=True)
         assert torn.faults.fired("commit.replace.moved")
     else:
         with pytest.raises(SpecError, match="no conditional overwrite"):
@@ -83,7 +83,7 @@ def test_stale_publisher_changes_nothing(torn: Testbed) -> None:
         handle = torn.submit(path)
         slot = torn.faults.wait_paused("commit.publish.before")
         stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
-        status = handle.ended(240, tidy=True)
+        status = handle.ended(240, cleanup=True)
         torn.check(status)
         torn.cluster.resume([slot])
         wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
@@ -100,6 +100,6 @@ def test_failed_job_preserves_existing_files(torn: Testbed) -> None:
     slot = torn.faults.wait_paused("commit.setup.after")
     torn.store.put(f"{path}/_SUCCESS", b"foreign")
     torn.cluster.resume([slot])
-    status = handle.ended(240, tidy=True)
+    status = handle.ended(240, cleanup=True)
     assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
     assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"

@@ -52,11 +52,11 @@ def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: lis
     path = torn.new_output()
     replace = "commit.replace.moved" in points
     if replace:
-        torn.submit(path).ended(120, tidy=True)
+        torn.submit(path).ended(120, cleanup=True)
     for point in points:
         torn.faults.arm(point, "kill")
     with Poller(torn.store, path, torn.text.counts, replaces=replace):
-        status = torn.submit(path, replace=replace).ended(120, tidy=True)
+        status = torn.submit(path, replace=replace).ended(120, cleanup=True)
     assert all(map(torn.faults.fired, points))
     torn.check(status)
 
@@ -67,13 +67,13 @@ def test_stale_worker_changes_nothing(torn: Testbed, point: str) -> None:
     path = torn.new_output()
     replace = point == "commit.replace.moved"
     if replace:
-        torn.submit(path).ended(120, tidy=True)
+        torn.submit(path).ended(120, cleanup=True)
     torn.faults.arm(point, "pause")
     with Poller(torn.store, path, torn.text.counts, replaces=replace):
         handle = torn.submit(path, replace=replace)
         slot = torn.faults.wait_paused(point)
         stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
         torn.check(status)
         if point == "commit.setup.before":  # A kill between reservation and marker leaks an upload until gc.
             torn.faults.arm("commit.setup.after", "pause")
@@ -103,7 +103,7 @@ def test_refused_publication_is_withdrawn_despite_crashes(torn: Testbed) -> None
     slot = torn.faults.wait_paused("commit.setup.after")
     torn.store.put(f"{path}/_SUCCESS", b"foreign")
     end_stopped([slot])
-    status = handle.ended(120, tidy=True)
+    status = handle.ended(120, cleanup=True)
     assert all(map(torn.faults.fired, RETRACTING))
     assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
     assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.uploads(path) == []
@@ -115,7 +115,7 @@ def test_job_publishes_on_hdfs_by_rename(torn: Testbed) -> None:
     with webhdfs() as (host, tree):
         status = torn.cluster.client.submit(
             wordcount, input=["s3://test/words"], output=f"{host}/results/out", reducers=3
-        ).ended(120, tidy=True)
+        ).ended(120, cleanup=True)
         assert status.state == JobState.COMMITTED and not status.not_promised
         assert tree.names("/results") == ["out"] and verify_output(status.output).ok
         assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
@@ -130,14 +130,14 @@ def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Test
         slot = torn.faults.wait_paused("commit.publish.after")
         torn.cluster.kill_leader()
         kill_worker_of(torn.cluster, slot)
-        status = handle.ended(120, tidy=True)
+        status = handle.ended(120, cleanup=True)
     torn.check(status)
 
 
 def test_credentials_appear_in_no_cluster_files(torn: Testbed, seaweed_server: StoreServer) -> None:
     """Logs, master state and manifests are visible to users without write access to the store."""
     path = torn.new_output()
-    torn.check(torn.submit(path).ended(120, tidy=True))
+    torn.check(torn.submit(path).ended(120, cleanup=True))
     secret = seaweed_server.env["AWS_SECRET_ACCESS_KEY"].encode()
     for file in torn.cluster.directory.rglob("*"):
         assert not file.is_file() or secret not in file.read_bytes(), file

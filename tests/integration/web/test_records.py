@@ -34,7 +34,7 @@ def numbers(column: bytes, size: int = 4) -> list[int]:
 
 def test_finished_job_retains_timings_sizes_record_and_logs(tmp_path: Path) -> None:
     """These are requested after the fact, when the worker may be gone."""
-    settings = {"worker.logs_url": str(tmp_path / "store"), "input.split_files_max": 1, "session.beat_ms": 200}
+    settings = {"worker.logs_url": str(tmp_path / "store"), "input.split_files_max": 1, "session.heartbeat_ms": 200}
     (tmp_path / "in").mkdir()
     for name in ("a", "b"):
         (tmp_path / "in" / name).write_text("x y\nx\n" * 20)

@@ -57,7 +57,7 @@ class SimJob:
     maps: int
     reduces: int
     fickle: bool
-    faults_max: int
+    failures_max: int
     replace: bool = False  # May replace another job's output.
     empty: float = 0.0  # Fraction of maps with empty output.
     is_located: bool = False
@@ -139,7 +139,7 @@ class SimJob:
         return digest + (rng.randint(0, 2) if self.fickle else 0)
 
     @property
-    def needs(self) -> ResourceRequest:
+    def resources(self) -> ResourceRequest:
         """The resource request of each task. Worker 0 can always satisfy it."""
         number = crc32(b"needs" + self.id.encode())
         return (
@@ -162,9 +162,9 @@ class SimJob:
     def submit(self, submitted_ms: int) -> SubmitJob:
         inputs = tuple(InputPath(f"/in{number}", number, number, number + 1) for number in range(self.maps))
         submit = SubmitJob(
-            self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.faults_max,
+            self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.failures_max,
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
-            needs=self.needs, hosts=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
+            resources=self.resources, hosts=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             **self.sharing,
         )  # fmt: skip
         for position, blob in enumerate(map(self.locations, self.stages)):
@@ -177,7 +177,7 @@ class SimClient(Actor):
         super().__init__(world, name)
         self.jobs: list[SimJob] = []
         self.acknowledged: set[JobId] = set()
-        self.tidy: set[JobId] = set()
+        self.cleaned_up: set[JobId] = set()
         self.begin()
         self.caller = Caller(self)
 
@@ -233,7 +233,7 @@ class SimClient(Actor):
         """
         if job.id in self.world.control.forgotten:
             self.world.mark("evicted before its client saw the result")
-            self.tidy.add(job.id)
+            self.cleaned_up.add(job.id)
         else:
             self._put(job)
 
@@ -264,7 +264,7 @@ class SimClient(Actor):
 
     def _unknown(self, job: SimJob, error: JobrunnerError) -> None:
         if job.id in self.world.control.forgotten:
-            self.tidy.add(job.id)
+            self.cleaned_up.add(job.id)
             return
         raise AssertionError(f"{job.id} was acknowledged, and now: {error}")
 
@@ -272,6 +272,6 @@ class SimClient(Actor):
         assert isinstance(answer, JobStatus)
         self.world.control.shown(answer)
         if answer.cleaned_up:
-            self.tidy.add(job.id)
+            self.cleaned_up.add(job.id)
         else:
             self.later(100 * MS, lambda: self._watch(job))

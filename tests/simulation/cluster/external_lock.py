@@ -29,7 +29,7 @@ class SimExternalLock:
     def protect(self, command: AnyCommand) -> AnyCommand:
         """Add an external lock to some jobs, as the masters' settings would."""
         if isinstance(command, Submit) and crc32(b"guard" + command.job.job.encode()) % 100 < 100 * self._share:
-            return replace(command, job=replace(command.job, guard=LOCK_URL))
+            return replace(command, job=replace(command.job, lock_service=LOCK_URL))
         return command
 
     def look(self, master: Master) -> None:

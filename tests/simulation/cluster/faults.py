@@ -131,7 +131,7 @@ def draw_raft(rng: Random) -> RaftSettings:
         append_bytes_max=rng.choice((400, 65_536)), bulk_bytes_max=20_000, inflight_max=rng.choice((1, 8, 64)),
         proposals_bytes_max=rng.choice((5_000, 1_000_000)), segment_bytes_max=rng.choice((1_000, 16_000_000)),
         cache_bytes_max=rng.choice((2_000, 1_000_000)), sync_hang_ms=150,
-        snapshot_bytes=rng.choice((2_000, 8_000, 30_000, 1 << 40)), snapshot_piece_bytes=rng.choice((500, 262_144)),
+        snapshot_bytes=rng.choice((2_000, 8_000, 30_000, 1 << 40)), snapshot_chunk_bytes=rng.choice((500, 262_144)),
         trailing_entries=rng.choice((0, 5, 50)),
     )  # fmt: skip
 
@@ -143,12 +143,12 @@ def draw_settings(rng: Random) -> Settings:
     """Draw settings with limits small enough to be reached."""
     ttl_ms = rng.choice((400, 800))
     return Settings(
-        session=SessionSection(ttl_ms=ttl_ms, beat_ms=rng.choice((50, 100))),
+        session=SessionSection(ttl_ms=ttl_ms, heartbeat_ms=rng.choice((50, 100))),
         worker=WorkerSection(queue_max=rng.choice((0, 1, 4))),
         limits=LimitsSection(jobs_kept_max=rng.choice((1, 3, 1000)), jobs_running_max=rng.choice((2, 1000))),
         locks=LocksSection(
             ttl_ms=rng.choice((400, 700)), ttl_ms_min=100, sessions_max=rng.choice((3, 1000)),
-            waiters_max=rng.choice((1, 2, 1000)), unanswered_max=rng.choice((1, 2, 1024)),
+            waiters_max=rng.choice((1, 2, 1000)), unacknowledged_max=rng.choice((1, 2, 1024)),
             history_bytes_max=rng.choice((200, 1_000, 1_000_000)), kv_bytes_max=rng.choice((60, 1_000_000)),
         ),
         sharing=SharingSection(aging_ms=300, preempt_ms=30 if ttl_ms == 400 else 0),

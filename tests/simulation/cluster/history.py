@@ -341,11 +341,12 @@ class ControlHistory:
         """Check that a job fails only because of injected faults."""
         assert job.error is not None
         kind, id = job.error.kind, job.submit.job
-        fitting = {one.address for one in state.sessions.live.values() if size_at(job.submit.needs, one)}
+        fitting = {one.address for one in state.sessions.live.values() if size_at(job.submit.resources, one)}
         is_stranded = id in self._world.hosts.hindered and fitting <= self._world.hosts.hindered[id]
         allowed = {
             "commit_refused": True,
-            "killed": bool(job.submit.guard) and state.level < LATE_KILL_LEVEL,  # Publication was awaiting the lock.
+            "killed": bool(job.submit.lock_service)
+            and state.level < LATE_KILL_LEVEL,  # Publication was awaiting the lock.
             "not_deterministic": self._world.job(id).fickle,
             "corrupt": id in self._damaged,
             "lost_worker": len(self._sessions) - len(state.sessions.live) >= job.submit.rules.losses_max,
@@ -354,7 +355,7 @@ class ControlHistory:
         }
         self._world.mark(f"job failed: {kind}")
         worst = max((len(tokens) for task, tokens in self._charges.items() if task.job == id), default=0)
-        charged = kind in set(CHARGED) and (id in self._hopeless or worst >= job.submit.faults_max)
+        charged = kind in set(CHARGED) and (id in self._hopeless or worst >= job.submit.failures_max)
         if not allowed.get(kind, charged):
             raise Broken(f"{id} failed with {job.error}, and nothing of the kind had happened")
 
@@ -397,12 +398,12 @@ class ControlHistory:
             self._world.mark("stale input refused" if winner is None else "second result refused")
         if verdict is Verdict.WON and winner != report.token:
             raise Broken(f"{report.attempt} (token {report.token}) is told it won, but {winner} did")
-        tidy = self.newest.get(report.attempt.job) in (
+        cleaned_up = self.newest.get(report.attempt.job) in (
             JobPhase.COMMITTED_CLEAN,
             JobPhase.FAILED_CLEAN,
             JobPhase.KILLED_CLEAN,
         )
-        if verdict is not Verdict.WON and winner == report.token and not tidy:
+        if verdict is not Verdict.WON and winner == report.token and not cleaned_up:
             raise Broken(f"{report.attempt} (token {report.token}) won, and is told {verdict}")
 
     def injected(self, attempt: AttemptId, token: int, cause: EndCause) -> None:

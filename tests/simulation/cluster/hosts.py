@@ -137,7 +137,7 @@ class DiskOutputs(Outputs):
         )
         disk = disk or _HostDisk(self._disk, stop_before)
         return DirectoryCommitter(
-            CommitPlan(id, output, [], OutputSection(publish_tries_max=3, retry_ms=1)),
+            CommitPlan(id, output, [], OutputSection(publish_attempts_max=3, retry_ms=1)),
             disk=disk,
             sleep=lambda seconds: None,
         )

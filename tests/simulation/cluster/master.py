@@ -116,7 +116,7 @@ class MasterStub:
             # runs of one id. Without blobs, such a request is refused: see the client's _put_again.
             command = Submit(command.job)
         try:
-            pending = self._master.enter(self._master.world.guard.protect(command))
+            pending = self._master.enter(self._master.world.external_lock.protect(command))
         finally:  # As in the real master, follow-ups are proposed even if the log rejects the command.
             for proposal in then:
                 self._master.world.mark("proposed ahead")
@@ -368,7 +368,7 @@ class Master(Node):
             self._beacon_us = now_us
             self._announce()
         if self.leader is not None:
-            self.world.guard.look(self)
+            self.world.external_lock.look(self)
             self.world.sinks.send(self)
         self.world.later(self, TICK_US, Master._on_timer)
         self.wake_tick()

@@ -65,26 +65,26 @@ HARD = Profile(
 STALE = Profile(
     ControlFaults(worker_cuts=3, worker_crashes=2.5, worker_pauses=2, wipes=1, loss=0.1, slow=1, fickle=1),
     Load(jobs=(8, 8), maps=(3, 4), reduces=(3, 4), empty=0, users=(0, 0)), ("worker_cuts", "fickle", "slow"),
-    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
 # Temporarily partitioned workers with unreported results.
 SILENT = Profile(
     ControlFaults(worker_cuts=2, worker_pauses=1, loss=0.25, slow=0.4),
     Load(jobs=(8, 8), maps=(1, 2), reduces=(4,), empty=0, users=(0, 0)), ("worker_cuts", "loss"),
-    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
 FORGETFUL = Profile(
     ControlFaults(loss=0.15, worker_cuts=1), Load(jobs=(6, 6), users=(0, 0)), ("loss",),
-    Settings(session=SessionSection(ttl_ms=800, beat_ms=100), limits=LimitsSection(jobs_kept_max=1)), members=1,
+    Settings(session=SessionSection(ttl_ms=800, heartbeat_ms=100), limits=LimitsSection(jobs_kept_max=1)), members=1,
     play_ms=5_000,
 )  # fmt: skip
 # Multi-step jobs with worker churn.
 CHAINS = Profile(
     ControlFaults(worker_crashes=3, worker_pauses=1, wipes=1, slow=0.3, fickle=0.5),
     Load(jobs=(10, 10), maps=(2, 3), reduces=(2, 3), empty=0, users=(0, 0)), ("worker_crashes", "wipes", "fickle"),
-    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
 # The same for jobs whose stages are not linear.
@@ -99,7 +99,7 @@ MORNING = Profile(
 SLOW = Profile(
     ControlFaults(worker_crashes=1, slow=0.6, fickle=1),
     Load(jobs=(8, 8), maps=(4, 6), reduces=(3, 4), empty=0, users=(0, 0)), ("slow", "fickle"),
-    Settings(session=SessionSection(ttl_ms=400, beat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
+    Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
 # Tiny jobs, which are assigned as one chain.

@@ -45,7 +45,7 @@ MAP, REDUCE = StageName("map"), StageName("reduce")
 HOUR_S = 3600.0
 TASK_S_MAX = 600.0
 RULES = SharingRules({"default": QueueRule(0.3), "etl": QueueRule(0.5), "web": QueueRule(0.2, share_max=0.5)})
-TIMES = SessionSection(ttl_ms=120_000, beat_ms=30_000)
+TIMES = SessionSection(ttl_ms=120_000, heartbeat_ms=30_000)
 SLACK = 3  # Tolerated slot deficit, caused by aging and by other jobs' continuing reduces.
 
 

@@ -203,7 +203,7 @@ class SimWorker(Actor):
         if number != self._beats:
             return
         beat = WorkerHeartbeat(self.core.session, self.core.epoch, self.core.sequence, self.core.held())
-        beat_us = self.world.cluster_settings.session.beat_ms * MS
+        beat_us = self.world.cluster_settings.session.heartbeat_ms * MS
 
         def answered(answer: msgspec.Struct) -> None:
             assert isinstance(answer, WorkerHeartbeatAck)

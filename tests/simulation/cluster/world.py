@@ -57,7 +57,7 @@ class ControlWorld(RaftWorld):
         self.lock_history = LockHistory(self)
         self.cluster_settings = replace(cluster, queues=QUEUES) if cluster else draw_settings(draw)
         self.load = load or Load.draw(draw)
-        self.guard = SimExternalLock(seed, self.load.guarded if load or seed % 3 else 0.5)
+        self.external_lock = SimExternalLock(seed, self.load.guarded if load or seed % 3 else 0.5)
         self.sinks = SimSinks(seed, are_used=notices)
         self.check_s = draw.choice((0.05, 0.3))
         self.users: list[LockUser] = []
@@ -206,7 +206,7 @@ class ControlWorld(RaftWorld):
         job = SimJob(
             job_id_from_number(self.seed << 8 | number), f"/out{rng.randint(0, load.outputs - 1)}",
             maps=rng.choice(load.maps), reduces=rng.choice(load.reduces),
-            fickle=rng.random() < self._control_faults.fickle, faults_max=rng.choice((2, 4)),
+            fickle=rng.random() < self._control_faults.fickle, failures_max=rng.choice((2, 4)),
             replace=rng.random() < 0.6, empty=load.empty, is_located=self.level >= LOCATIONS_LEVEL,
         )  # fmt: skip
         draw = Random(f"graph {job.id}")  # Separate, so that linear jobs are the same with and without graphs.
@@ -377,7 +377,7 @@ class ControlWorld(RaftWorld):
         """Heal all faults. Every job must then end and be cleaned up, and every slot and queue must empty."""
         self.faults = ControlFaults()
         self._cut.clear()
-        self.guard.is_fault_free = self.sinks.is_fault_free = True
+        self.external_lock.is_fault_free = self.sinks.is_fault_free = True
         for process in [*self.masters, *self.workers.values(), *self.users]:
             if isinstance(process, Master) and process.wiped:
                 continue
@@ -412,7 +412,7 @@ class ControlWorld(RaftWorld):
     def _unfinished(self) -> list[str]:
         waits = [
             f"{job.id} of {client.name} ({self.control.newest.get(job.id)})"
-            for client in self.clients for job in client.jobs if job.id not in client.tidy
+            for client in self.clients for job in client.jobs if job.id not in client.cleaned_up
         ]  # fmt: skip
         for worker in self.workers.values():
             held = worker.core.held()

@@ -59,6 +59,6 @@ def draw_settings(rng: Random) -> RaftSettings:
         cache_bytes_max=rng.choice((200, 2_000, 1_000_000)),
         sync_hang_ms=100,
         snapshot_bytes=rng.choice((500, 3_000, 1_000_000)),
-        snapshot_piece_bytes=rng.choice((20, 100, 10_000)),
+        snapshot_chunk_bytes=rng.choice((20, 100, 10_000)),
         trailing_entries=rng.choice((0, 3, 30)),
     )

@@ -28,7 +28,7 @@ from tests.simulation.raft.scenarios import ONE_BY_ONE, begin_figure_8, leader_o
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)
-COMPACTING = replace(QUICK, snapshot_bytes=1_000, trailing_entries=10, snapshot_piece_bytes=60)
+COMPACTING = replace(QUICK, snapshot_bytes=1_000, trailing_entries=10, snapshot_chunk_bytes=60)
 GAP_MAX = 4  # Maximum write outage in any network with a hub, in election timeouts.
 
 

@@ -10,7 +10,7 @@ from tests.simulation.raft.scenarios import ONE_BY_ONE, leader_of
 from tests.simulation.raft.world import MS, Faults, RaftWorld
 
 # Transferring a snapshot takes longer than the snapshot interval.
-SETTINGS = replace(ONE_BY_ONE, inflight_max=8, snapshot_bytes=2_000, snapshot_piece_bytes=2, trailing_entries=0)
+SETTINGS = replace(ONE_BY_ONE, inflight_max=8, snapshot_bytes=2_000, snapshot_chunk_bytes=2, trailing_entries=0)
 
 
 @pytest.mark.parametrize("padding", [0, 5_000], ids=["slow", "large"])
@@ -21,7 +21,7 @@ def test_new_member_catches_up_despite_frequent_snapshots(padding: int, monkeypa
     """
     settings = SETTINGS
     if padding:
-        settings = replace(SETTINGS, snapshot_bytes=40, snapshot_piece_bytes=64, segment_bytes_max=100)
+        settings = replace(SETTINGS, snapshot_bytes=40, snapshot_chunk_bytes=64, segment_bytes_max=100)
         snapshot, restore = Node.snapshot, Node.restore
         monkeypatch.setattr(Node, "snapshot", lambda node: snapshot(node) + bytes(padding))
         monkeypatch.setattr(Node, "restore", lambda node, data: restore(node, data[:-padding]))

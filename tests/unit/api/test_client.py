@@ -48,7 +48,7 @@ def masters() -> FakeMasters:
 
 @pytest.fixture
 def client(masters: FakeMasters) -> Iterator[Client]:
-    with Client.over(masters, settings=Settings(limits=LimitsSection(piece_bytes=4096))) as client:
+    with Client.over(masters, settings=Settings(limits=LimitsSection(chunk_bytes=4096))) as client:
         yield client
 
 

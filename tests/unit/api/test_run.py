@@ -160,11 +160,11 @@ def test_interrupt_after_commit_waits_for_cleanup_and_reports_commit(
 
     ended, asked = JobHandle.ended, []
 
-    def interrupted_once(self: JobHandle, timeout: float | None = None, *, tidy: bool = False) -> JobStatus:
+    def interrupted_once(self: JobHandle, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
         asked.append(preforked.cluster.stopped)
         if len(asked) == 1:
             raise KeyboardInterrupt
-        return ended(self, timeout, tidy=tidy)
+        return ended(self, timeout, cleanup=cleanup)
 
     monkeypatch.setattr(JobHandle, "ended", interrupted_once)
     with pytest.raises(KeyboardInterrupt, match=r"too late: job j-.* is committed, its output is .*/out"):

@@ -60,11 +60,11 @@ def test_error_names_missing_cluster_or_token(cluster: ClusterDir, tmp_path: Pat
             locate(where, {}, none)
 
 
-def test_reach_timeout_overrides_setting() -> None:
+def test_connect_timeout_overrides_setting() -> None:
     """The default of 60 s is too long for a health check."""
-    assert settings_of(ClusterOptions(reach_timeout_s=1.5), config=None, sets=[]).limits.reach_timeout_ms == 1500
-    with pytest.raises(SpecError, match="--reach-timeout: found 0"):
-        settings_of(ClusterOptions(reach_timeout_s=0), config=None, sets=[])
+    assert settings_of(ClusterOptions(connect_timeout_s=1.5), config=None, sets=[]).limits.connect_timeout_ms == 1500
+    with pytest.raises(SpecError, match="--connect-timeout: found 0"):
+        settings_of(ClusterOptions(connect_timeout_s=0), config=None, sets=[])
 
 
 def test_help_imports_no_heavy_modules() -> None:

@@ -89,7 +89,7 @@ def phase(cluster: FakeCluster) -> JobPhase:  # noqa: F811
 def guarded(cluster: FakeCluster) -> FakeCluster:  # noqa: F811
     """Return a cluster with a job that is waiting for its lock."""
     cluster.register(1)
-    cluster.submit(guard=LOCK_URL)
+    cluster.submit(lock_service=LOCK_URL)
     return cluster
 
 
@@ -209,7 +209,7 @@ def test_permanent_lock_error_fails_job_only_before_start(guarded: FakeCluster) 
     guarded.run_stage("setup")
     say(guarded, ExternalLockState.IN_DOUBT, "wrong password", is_final=True)
     assert phase(guarded) == JobPhase.RUNNING
-    guarded.submit(job=OTHER, output="/other", guard=LOCK_URL)
+    guarded.submit(job=OTHER, output="/other", lock_service=LOCK_URL)
     guarded.propose(
         RecordExternalLock(
             LOCK_URL, "session 1", [ExternalLockResponse(OTHER, ExternalLockState.IN_DOUBT, "wrong password", True)]
@@ -252,8 +252,8 @@ class FakeLockService:
 
 
 class FakeLockSession:
-    def __init__(self, guard: FakeLockService, id: str) -> None:
-        self._guard, self.id = guard, id
+    def __init__(self, lock_service: FakeLockService, id: str) -> None:
+        self._guard, self.id = lock_service, id
 
     def renew(self) -> None:
         if self._guard.problem is not None:
@@ -278,8 +278,8 @@ class FakeLockSession:
         pass
 
 
-def new_holder(guard: FakeLockService) -> LockHolder:
-    return LockHolder("etcd://127.0.0.1:1/jobs", lambda report: None, guard.open)
+def new_holder(lock_service: FakeLockService) -> LockHolder:
+    return LockHolder("etcd://127.0.0.1:1/jobs", lambda report: None, lock_service.open)
 
 
 def locks(**outputs: str) -> Mapping[JobId, ExternalLock]:
@@ -288,22 +288,22 @@ def locks(**outputs: str) -> Mapping[JobId, ExternalLock]:
 
 def test_session_is_logged_before_it_acquires_locks() -> None:
     """A lock held by an unrecorded session would block the next leader until the session expires."""
-    guard = FakeLockService()
-    holder = new_holder(guard)
+    lock_service = FakeLockService()
+    holder = new_holder(lock_service)
     assert holder.poll("", locks(a="/out")) == ExternalLockReport("1")
     assert holder.poll("", locks(a="/out")) == ExternalLockReport("1")  # Not in the log yet.
-    assert guard.lines == {}
+    assert lock_service.lines == {}
     held = ExternalLockReport("1", [ExternalLockResponse(JobId("a"), ExternalLockState.HELD)])
     assert holder.poll("1", locks(a="/out")) == held
-    assert new_holder(guard).poll("1", locks(a="/out")) == held  # The next leader.
-    guard.live.clear()
+    assert new_holder(lock_service).poll("1", locks(a="/out")) == held  # The next leader.
+    lock_service.live.clear()
     assert holder.poll("1", locks(a="/out")) == ExternalLockReport("")
 
 
 def test_outputs_with_same_lock_name_take_turns() -> None:
     """A session queues only once per lock, so releasing it for one job would also release it for the other."""
-    guard, wanted = FakeLockService(), dict(locks(a="/x/y", b="/x:y"))
-    holder = new_holder(guard)
+    lock_service, wanted = FakeLockService(), dict(locks(a="/x/y", b="/x:y"))
+    holder = new_holder(lock_service)
     holder.poll("", wanted)
     responses = holder.poll("1", wanted).responses
     assert [(one.state, one.detail) for one in responses] == [("held", ""), ("waiting", "held by jobrunner job a")]
@@ -312,25 +312,25 @@ def test_outputs_with_same_lock_name_take_turns() -> None:
     assert holder.poll("1", {JobId("b"): ExternalLock(LOCK_URL, "/x:y", 0, is_over=True)}) == ExternalLockReport(
         "", [ExternalLockResponse(JobId("b"), None)]
     )
-    assert guard.lines == {"/jobs/:x:y": []} and not guard.live
+    assert lock_service.lines == {"/jobs/:x:y": []} and not lock_service.live
 
 
 def test_outage_reason_is_stable_and_omits_library_messages() -> None:
     """A reason that changed every second would fill the log, and a library message may contain the session id."""
-    guard = FakeLockService()
-    holder = new_holder(guard)
+    lock_service = FakeLockService()
+    holder = new_holder(lock_service)
     for text in ("http://host/session/renew/secret", "another text"):
-        guard.problem = ConnectionError(text)
+        lock_service.problem = ConnectionError(text)
         (answer,) = holder.poll("1", locks(a="/out")).responses
         assert answer == ExternalLockResponse(
             JobId("a"), ExternalLockState.IN_DOUBT, "which cannot be reached: Connection refused"
         )
-    guard.problem = ExternalLockError("wrong password", is_final=True)
+    lock_service.problem = ExternalLockError("wrong password", is_final=True)
     (answer,) = holder.poll("1", locks(a="/out")).responses
     assert (answer.detail, answer.is_final) == ("which rejects the request: wrong password", True)
 
 
 def test_killed_job_drops_lock_if_service_was_never_reached() -> None:
-    guard, over = FakeLockService(), {JobId("a"): ExternalLock(LOCK_URL, "/out", 0, is_over=True)}
-    guard.problem = ConnectionError()
-    assert new_holder(guard).poll("", over) == ExternalLockReport("", [ExternalLockResponse(JobId("a"), None)])
+    lock_service, over = FakeLockService(), {JobId("a"): ExternalLock(LOCK_URL, "/out", 0, is_over=True)}
+    lock_service.problem = ConnectionError()
+    assert new_holder(lock_service).poll("", over) == ExternalLockReport("", [ExternalLockResponse(JobId("a"), None)])

@@ -21,13 +21,13 @@ LONG = [" ".join(str(number % 977) for number in range(100_000)) + " ", "end"]
 PAIRS = [("a", -1), ("café", 1 << 30), ("x" * 300, 7)]
 
 
-def read(path: Path, shape: InputFormat, piece_bytes: int = 1 << 30) -> list[Any]:
+def read(path: Path, shape: InputFormat, chunk_bytes: int = 1 << 30) -> list[Any]:
     """Return a file's records, asserting that reading in batches yields the same."""
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     words = InputPlan(shape, errors="surrogateescape", line_bytes_max=1 << 20)
-    starts = range(0, found.st_size, piece_bytes)
-    pieces = [Piece(0, start, min(piece_bytes, found.st_size - start)) for start in starts]
+    starts = range(0, found.st_size, chunk_bytes)
+    pieces = [Piece(0, start, min(chunk_bytes, found.st_size - start)) for start in starts]
     records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]
     batches = [batch for piece in pieces for batch in record_batches(words, files, [piece], {})]
     rows = [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
@@ -55,7 +55,7 @@ def test_truncated_file_error_names_file(tmp_path: Path, suffix: str, kept: int)
 def test_sequence_files_are_read_with_any_compression(path: Path) -> None:
     """Covers record compression, block compression and none."""
     assert read(path, SequenceFile()) == PAIRS
-    assert read(path, SequenceFile(), piece_bytes=50) == PAIRS
+    assert read(path, SequenceFile(), chunk_bytes=50) == PAIRS
 
 
 def test_sequence_file_numbers_and_bytes_are_decoded() -> None:
@@ -74,8 +74,8 @@ def test_sequence_file_is_split_at_sync_markers(tmp_path: Path) -> None:
     mark = read_header(io.BytesIO(data)).end
     path = tmp_path / "many.seq"
     path.write_bytes(data + data[mark:] * 20)
-    for piece_bytes in (1, 7, 100, 1_000):
-        assert read(path, SequenceFile(), piece_bytes) == PAIRS * 21
+    for chunk_bytes in (1, 7, 100, 1_000):
+        assert read(path, SequenceFile(), chunk_bytes) == PAIRS * 21
 
 
 def test_truncated_sequence_file_error_names_file(tmp_path: Path) -> None:

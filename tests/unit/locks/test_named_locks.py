@@ -16,7 +16,7 @@ JOB, OTHER = job_id_from_number(1), job_id_from_number(2)
 
 @pytest.fixture
 def bench() -> LockHarness:
-    return LockHarness(waiters_max=3, locks_max=4, sessions_max=5, unanswered_max=8)
+    return LockHarness(waiters_max=3, locks_max=4, sessions_max=5, unacknowledged_max=8)
 
 
 def test_lock_is_granted_in_fifo_order_with_increasing_tokens(bench: LockHarness) -> None:
@@ -229,7 +229,7 @@ def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) 
     a = bench.client("a")
     for _ in range(8):
         bench.ask(a, Release("x", 1))
-    with pytest.raises(Refused, match="unanswered_max"):
+    with pytest.raises(Refused, match="unacknowledged_max"):
         bench.lock(a)
     assert not bench.service.names.locks
     assert isinstance(bench.ask(a, Acquire("x", False, True, 0), lowest=9), Granted)

@@ -58,7 +58,7 @@ class World:
         self.problems.append(problem)
         self.outbox.record(notification.job, notification.sink, notification.event, problem)
 
-    async def ask(self, message: msgspec.Struct) -> msgspec.Struct:
+    async def execute(self, message: msgspec.Struct) -> msgspec.Struct:
         return STATUS
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -83,7 +83,7 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
     }
     world.outbox.set_wanted({name: events_of(sink) for name, sink in sinks.items()})
     running = asyncio.create_task(
-        NotificationSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, ask=world.ask,
+        NotificationSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, execute=world.execute,
         record=world.record,
                      now=lambda: world.time).run()
     )  # fmt: skip
@@ -105,7 +105,7 @@ def test_webhook_is_signed_and_includes_failure_reason(tmp_path: Path) -> None:
     async def scene() -> None:
         secret, world = tmp_path / "secret", World()
         secret.write_text(SECRET + "\n")
-        async with sending(world, oncall=SinkSection(secret_file=str(secret), page="https://jobs.example.com/")):
+        async with sending(world, oncall=SinkSection(secret_file=str(secret), ui_url="https://jobs.example.com/")):
             world.outbox.add(JOB, "failed", 2_800)
             await world.until(lambda: bool(world.problems))
         headers, body = world.got[0]

@@ -150,7 +150,7 @@ def test_buffers_fit_in_attempt_memory(attempt_bytes: int, buffer_bytes: int) ->
 
 def test_tasks_receive_whole_settings_sections() -> None:
     """A new setting reaches tasks without a change to the planner."""
-    sets = ["attempt.faults_max=9", "input.errors=strict", "output.retry_ms=7", "storage.config_dir=/c"]
+    sets = ["attempt.failures_max=9", "input.errors=strict", "output.retry_ms=7", "storage.config_dir=/c"]
     settings = load_settings(sets=[*sets, "shuffle.compression=zstd", "shuffle.split_factor=5"], environ={})
     job = built(settings=settings)
     plan = decode_plan(job.blobs[job.submit.plan])
@@ -166,7 +166,7 @@ def test_plan_of_older_client_keeps_its_settings() -> None:
     del fields["output_settings"], fields["storage"]
     fields |= {"publish_tries_max": 3, "retry_ms": 7, "storage_config_dir": "/c"}
     plan = decode_plan(zlib.compress(msgspec.msgpack.encode(fields)))
-    assert plan.output_settings == OutputSection(publish_tries_max=3, retry_ms=7) and plan.storage.config_dir == "/c"
+    assert plan.output_settings == OutputSection(publish_attempts_max=3, retry_ms=7) and plan.storage.config_dir == "/c"
 
 
 def test_plan_of_client_from_before_stage_graphs_is_upgraded() -> None:

@@ -480,7 +480,7 @@ def test_fetch_falls_back_to_master_that_has_blob() -> None:
 
 
 def test_close_fails_pending_calls() -> None:
-    """An interrupted command must not hang until its reach timeout."""
+    """An interrupted command must not hang until its connect timeout."""
 
     async def main() -> None:
         async with group() as masters, client(masters.addresses) as asking:

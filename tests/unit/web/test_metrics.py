@@ -125,12 +125,12 @@ def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None
     masters = [MasterInfo(0, "m", "a:1", 1, "leader", 1, 7, 7), MasterInfo(1, "n", "b:1", None, "down", 1, 7, 7)]
     workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", []), WorkerInfo(5, "d:1", 1, "d", 2, "lost", [])]
 
-    async def ask(message: object) -> ClusterInfo:
+    async def call(message: object) -> ClusterInfo:
         return ClusterInfo("0123456789ab", 0, 1, masters, workers, {})
 
     files = ("ca", "cert", "key") if tls else ("", "", "")
     cluster = ClusterSection(tls_ca=files[0], tls_cert=files[1], tls_key=files[2])
-    source: Any = SimpleNamespace(ask=ask, settings=Settings(cluster=cluster))
+    source: Any = SimpleNamespace(call=call, settings=Settings(cluster=cluster))
     answer = asyncio.run(get_targets(source, NoParameters(), Caller(WebRole.VIEW)))
     assert isinstance(answer.body, bytes)
     found = json.loads(answer.body)

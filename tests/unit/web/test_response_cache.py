@@ -59,13 +59,13 @@ def test_job_history_resumes_from_last_event_id_on_any_master() -> None:
     """All masters number events identically, so the id alone identifies the position."""
     source, history = FakeSource(), [HistoryEvent(number, 0, "assigned") for number in range(1, 6)]
 
-    async def ask(message: Any) -> Any:
+    async def call(message: Any) -> Any:
         if isinstance(message, GetChanges):
             return Changes(9, (JobChange(JOB, 3, JobState.RUNNING, []),))
         left = [event for event in history if event.number > message.after]
         return JobHistory(left[:2], 0, "", more=len(left) > 2)
 
-    source.ask = ask  # type: ignore[method-assign]
+    source.call = call  # type: ignore[method-assign]
     batch = asyncio.run(batch_after(source, JOB, EventBatch([], 4, 2)))
     assert ([event.kind for event in batch.events], batch.id) == (["job", "history", "history"], "9-5")
     assert asyncio.run(batch_after(source, None, EventBatch([], 4))).id == "9"

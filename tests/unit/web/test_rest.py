@@ -40,15 +40,15 @@ def respond(
         payload.feed_data(body)
         payload.feed_eof()
         request = make_mocked_request(method, path, payload=payload)
-        return await App(source or FakeSource()).answer(request, Caller(role, user))
+        return await App(source or FakeSource()).handle(request, Caller(role, user))
 
     return asyncio.run(main())
 
 
 def ask(path: str, source: FakeSource | None = None, **more: Any) -> tuple[int, Any]:
     """Return the response's status and JSON body."""
-    answer = respond(path, source, **more)
-    return answer.status, json.loads(answer.body)
+    handle = respond(path, source, **more)
+    return handle.status, json.loads(handle.body)
 
 
 def with_job(state: JobState = JobState.RUNNING) -> FakeSource:
@@ -90,10 +90,10 @@ def test_committed_openapi_document_matches_routes() -> None:
 def test_log_response_reports_source_and_offset() -> None:
     """A client following the log needs the offset to request the next chunk."""
     masters = FakeMasters(jobs={JOB: status_of(JobState.FAILED)}, attempts=[failed_attempt()])
-    answer = respond(f"/api/v1/jobs/{JOB}/attempts/map/1/3/log?offset=2", FakeSource(masters, stderr=b"abcdef"))
-    assert (answer.status, answer.body, answer.content_type) == (200, b"cdef", "text/plain")
+    handle = respond(f"/api/v1/jobs/{JOB}/attempts/map/1/3/log?offset=2", FakeSource(masters, stderr=b"abcdef"))
+    assert (handle.status, handle.body, handle.content_type) == (200, b"cdef", "text/plain")
     names = ("from", "offset", "size")
-    assert [answer.headers[f"jobrunner-log-{name}"] for name in names] == ["worker", "2", "6"]
+    assert [handle.headers[f"jobrunner-log-{name}"] for name in names] == ["worker", "2", "6"]
     assert ask(f"/api/v1/jobs/{JOB}/attempts/map/1/9/log", FakeSource(masters))[0] == 404
 
 
@@ -160,18 +160,18 @@ def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
 
         async def ask_slowly(message: Any) -> Any:
             await release.wait()
-            return await FakeSource.ask(source, message)
+            return await FakeSource.call(source, message)
 
-        source.ask = ask_slowly  # type: ignore[method-assign]
+        source.call = ask_slowly  # type: ignore[method-assign]
         app = App(source)
 
         def respond(path: str) -> "asyncio.Task[Any]":
-            return asyncio.create_task(app.answer(make_mocked_request("GET", f"/api/v1/{path}"), Caller(WebRole.VIEW)))
+            return asyncio.create_task(app.handle(make_mocked_request("GET", f"/api/v1/{path}"), Caller(WebRole.VIEW)))
 
         waiting, served = [respond("cluster")], [respond("jobs") for _ in range(BUSY_MAX)]
         refused = await respond("jobs")
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
         release.set()
-        assert {answer.status for answer in await asyncio.gather(*waiting, *served)} == {200}
+        assert {handle.status for handle in await asyncio.gather(*waiting, *served)} == {200}
 
     asyncio.run(main())

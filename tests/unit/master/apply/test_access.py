@@ -33,7 +33,12 @@ from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 PATHS = ("/out", "/a", "/b")  # The first half of the maps reads /a, the second /b.
 OPTIONS = pytest.mark.parametrize(
     "options",
-    [{}, {"needs": ResourceRequest(2_000)}, {"located": True}, {"needs": ResourceRequest(2_000), "located": True}],
+    [
+        {},
+        {"resources": ResourceRequest(2_000)},
+        {"located": True},
+        {"resources": ResourceRequest(2_000), "located": True},
+    ],
     ids=["plain", "wide", "located", "wide and located"],
 )
 
@@ -67,7 +72,7 @@ class Hosts(FakeCluster):
         return self.state.sessions.live[session].name
 
     def begin(
-        self, maps: int = 6, reduces: int = 3, job: JobId = JOB, *, needs: ResourceRequest = ResourceRequest(),
+        self, maps: int = 6, reduces: int = 3, job: JobId = JOB, *, resources: ResourceRequest = ResourceRequest(),
         located: bool = False,
         **rules: int,
     ) -> None:  # fmt: skip
@@ -78,7 +83,9 @@ class Hosts(FakeCluster):
         stages += [StageSpec(REDUCE, TaskKind.REDUCE, reduces, True, MAP)] if reduces else []
         inputs = (InputPath("/a", 0, 0, maps // 2), InputPath("/b", 1, maps // 2, maps))
         code, output = blob_hash(b"code"), "/out" if job == JOB else f"/{job}"
-        submit = SubmitJob(job, "wc", output, code, code, stages, 4, 1, needs=needs, hosts=HostRules(inputs, **rules))
+        submit = SubmitJob(
+            job, "wc", output, code, code, stages, 4, 1, resources=resources, hosts=HostRules(inputs, **rules)
+        )
         self.propose(Submit(submit.located(blob_hash(locations)) if located else submit))
 
     @property

@@ -135,7 +135,7 @@ def test_peer_messages_fit_in_frame_under_any_settings(settings: Settings) -> No
     """An oversized snapshot chunk or entry batch would crash each leader in turn."""
     raft, high = raft_settings(settings), (1 << 53) - 1
     channel = Channel(frame_bytes_max=settings.limits.frame_bytes_max, queue_bytes_max=1 << 30, calls_max=1)
-    assert channel.push(encode_message(SnapshotChunk(*[high] * 6, bytes(raft.snapshot_piece_bytes))))
+    assert channel.push(encode_message(SnapshotChunk(*[high] * 6, bytes(raft.snapshot_chunk_bytes))))
     for size in (raft.append_bytes_max, raft.bulk_bytes_max):
         for count in (1, 3, size // ENTRY_OVERHEAD_BYTES):
             entry = Entry(high, high, EntryKind.DATA, bytes(size // count - ENTRY_OVERHEAD_BYTES))
@@ -147,7 +147,7 @@ def test_peer_messages_fit_in_frame_under_any_settings(settings: Settings) -> No
 
 def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa: F811
     """A committed job must not show an error from a publication that another worker completed."""
-    start_job(cluster, faults_max=1)
+    start_job(cluster, failures_max=1)
     for stage in ("map", "reduce"):
         cluster.run_stage(stage)
     cluster.tick()

@@ -404,7 +404,7 @@ def test_offered_block_with_different_digest_is_rejected(cluster: FakeCluster) -
 
 def test_failing_task_fails_job_after_retry_limit(cluster: FakeCluster) -> None:
     """The error must include the task, the attempt and the traceback."""
-    start_job(cluster, maps=1, reduces=1, faults_max=2)
+    start_job(cluster, maps=1, reduces=1, failures_max=2)
     for _ in range(2):
         cluster.tick()
         cluster.tick()

@@ -49,7 +49,7 @@ def test_slot_count_follows_resource_request() -> None:
 def test_wide_tasks_do_not_oversubscribe_worker(cluster: FakeCluster) -> None:  # noqa: F811
     """Two tasks that each need 3 of 4 slots must not share a worker."""
     workers = [cluster.register(number, slots=4, capacity=WORKER) for number in range(2)]
-    start(cluster, maps=4, needs=ResourceRequest(memory_bytes=5 * GIB))
+    start(cluster, maps=4, resources=ResourceRequest(memory_bytes=5 * GIB))
     assert sorted(id for id, _ in running(cluster)) == workers
     assert {one.size for _, one in running(cluster)} == {AttemptSize(3, 5 * GIB)}
     assert cluster.state.assigned.slots.jobs == {JOB: 6}
@@ -62,7 +62,7 @@ def test_wide_task_is_not_starved_by_short_ones(cluster: FakeCluster) -> None:  
     """Without a reservation, short tasks would take each freed slot and two would never be free at once."""
     cluster.register(0, slots=2, capacity=Capacity(2_000, 2 * GIB))
     start(cluster, maps=40, reduces=1)
-    start(cluster, OTHER, maps=1, reduces=0, needs=ResourceRequest(milli_cpus=2_000))
+    start(cluster, OTHER, maps=1, reduces=0, resources=ResourceRequest(milli_cpus=2_000))
     for _ in range(8):
         cluster.finish(*running(cluster)[0]) if running(cluster) else None
         cluster.tick()
@@ -76,7 +76,7 @@ def test_other_tasks_run_while_one_waits_for_gpu(cluster: FakeCluster) -> None: 
     """GPUs are scarce and their tasks are long."""
     with_gpus = cluster.register(0, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
     cluster.register(1, slots=4, capacity=WORKER)
-    start(cluster, maps=3, reduces=1, needs=ResourceRequest(gpus=1))
+    start(cluster, maps=3, reduces=1, resources=ResourceRequest(gpus=1))
     assert [id for id, _ in running(cluster)] == [with_gpus] * 2
     start(cluster, OTHER, maps=9, reduces=1)
     assert len(running(cluster, OTHER)) >= 4
@@ -87,7 +87,7 @@ def test_other_tasks_run_while_one_waits_for_gpu(cluster: FakeCluster) -> None: 
 def test_out_of_memory_task_is_retried_with_double_memory(cluster: FakeCluster) -> None:  # noqa: F811
     """A partition's size is often unknown in advance, so only a failure with a whole worker is charged."""
     cluster.register(0, slots=4, capacity=WORKER)
-    start(cluster, maps=1, reduces=1, faults_max=2)
+    start(cluster, maps=1, reduces=1, failures_max=2)
     seen = []
     while cluster.job == JobState.RUNNING:
         (session, one), *_ = running(cluster)
@@ -101,18 +101,19 @@ def test_out_of_memory_task_is_retried_with_double_memory(cluster: FakeCluster) 
 
 def test_job_that_fits_no_worker_reports_it(cluster: FakeCluster) -> None:  # noqa: F811
     """It would otherwise wait forever while appearing to be next."""
-    needs = ResourceRequest(memory_bytes=64 * GIB)
-    assert explain_unsatisfiable(cluster.state, needs) == "", "no worker is known"
+    resources = ResourceRequest(memory_bytes=64 * GIB)
+    assert explain_unsatisfiable(cluster.state, resources) == "", "no worker is known"
     cluster.register(0, slots=4, capacity=WORKER)
-    start(cluster, needs=needs)
+    start(cluster, resources=resources)
     reason = wait_reason(cluster.state, cluster.state.jobs[JOB])
     assert reason is not None and reason.text == "a worker with 64 GiB for each task"
     assert reason.behind == "the workers have 4 cpus and 8 GiB"
     assert (
-        explain_unsatisfiable(cluster.state, needs) == "each task needs 64 GiB, but the workers have 4 cpus and 8 GiB"
+        explain_unsatisfiable(cluster.state, resources)
+        == "each task needs 64 GiB, but the workers have 4 cpus and 8 GiB"
     )
     cluster.register(1, slots=1, capacity=Capacity(1_000, 64 * GIB))
-    assert explain_unsatisfiable(cluster.state, needs) == ""
+    assert explain_unsatisfiable(cluster.state, resources) == ""
     cluster.run()
     assert cluster.job == JobState.COMMITTED
 
@@ -136,8 +137,8 @@ def test_no_worker_is_oversubscribed_and_every_job_finishes(
     for number, (slots, gpus) in enumerate(shapes):
         cluster.register(number, slots=slots, capacity=Capacity(1_000 * slots, 2 * GIB * slots, gpus))
     ids = [job_id_from_number(number + 1) for number in range(len(jobs))]
-    for id, (needs, maps) in zip(ids, jobs, strict=True):
-        cluster.submit(job=id, output=f"/{id}", maps=maps, reduces=1, needs=needs)
+    for id, (resources, maps) in zip(ids, jobs, strict=True):
+        cluster.submit(job=id, output=f"/{id}", maps=maps, reduces=1, resources=resources)
     for _ in range(400):
         cluster.tick()
         for id, session in cluster.state.sessions.live.items():

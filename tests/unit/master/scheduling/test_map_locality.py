@@ -25,7 +25,7 @@ from tests.support.fake_cluster import JOB, MAP, FakeCluster
 HOSTS = [DataHost(f"D{number}.example.org") for number in range(6)]
 PRIVATE = DataHost("d0", is_private=True)
 SIZES = pytest.mark.parametrize(
-    "needs", [ResourceRequest(), ResourceRequest(milli_cpus=2_000)], ids=["one slot", "two slots"]
+    "resources", [ResourceRequest(), ResourceRequest(milli_cpus=2_000)], ids=["one slot", "two slots"]
 )
 
 
@@ -42,7 +42,7 @@ class Hosts(FakeCluster):
         return self.register(number)
 
     def begin(
-        self, splits: Sequence[Sequence[DataHost]], job: JobId = JOB, *, needs: ResourceRequest = ResourceRequest(),
+        self, splits: Sequence[Sequence[DataHost]], job: JobId = JOB, *, resources: ResourceRequest = ResourceRequest(),
         level: int = LEVEL,
         blob: bytes = b"",
     ) -> None:  # fmt: skip
@@ -50,7 +50,7 @@ class Hosts(FakeCluster):
         for data in filter(None, (b"code", blob)):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, len(splits), final=True)]
-        submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, needs=needs)
+        submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, resources=resources)
         self.propose(Submit(job_at_level(submit.located(blob_hash(blob)) if blob else submit, level)))
 
     def settle(self) -> dict[int, SessionId]:
@@ -88,12 +88,12 @@ def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs
 
 @SIZES
 def test_nearly_all_maps_are_local_across_windows_and_leader_changes(
-    needs: ResourceRequest, monkeypatch: pytest.MonkeyPatch
+    resources: ResourceRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Slots become free one at a time. Assigning in split order would make only a third of the maps local."""
     monkeypatch.setattr(locality, "WINDOW", 32)
     cluster, rng = Hosts(*[2] * 6), Random(1)
-    cluster.begin([rng.sample(HOSTS, 2) for _ in range(150)], needs=needs)
+    cluster.begin([rng.sample(HOSTS, 2) for _ in range(150)], resources=resources)
     for number in range(150):
         cluster.settle()
         assert len(cluster.state.jobs[JOB].stages[MAP].state) <= number + 12 + 32
@@ -124,7 +124,7 @@ def test_single_map_runs_on_its_host_and_elsewhere_after_failure() -> None:
 def test_missing_input_fails_job_below_level_3_if_no_other_host_has_it(host: DataHost, worker: int, cpus: int) -> None:
     """Old log entries must replay to the same state."""
     cluster = Hosts(1, 2)
-    cluster.begin([[host]] * 3, needs=ResourceRequest(1_000 * cpus))
+    cluster.begin([[host]] * 3, resources=ResourceRequest(1_000 * cpus))
     cluster.settle()
     cluster.fail_at(cluster.workers[worker], EndCause.INPUT_CHANGED)
     assert cluster.state.jobs[JOB].state is JobState.FAILED

@@ -54,7 +54,7 @@ def test_job_does_not_preempt_beyond_slots_max() -> None:
 def test_preempted_wide_attempt_frees_all_its_slots() -> None:
     """Regression test: each attempt counted as one slot, so a job lost all its attempts."""
     cluster = PreemptingCluster(8)
-    jobs = [cluster.begin("ann", needs=ResourceRequest(2_000)), cluster.begin("bob")]
+    jobs = [cluster.begin("ann", resources=ResourceRequest(2_000)), cluster.begin("bob")]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [2, 0]
 
@@ -62,7 +62,7 @@ def test_preempted_wide_attempt_frees_all_its_slots() -> None:
 def test_wide_tasks_preempt_to_get_their_share() -> None:
     """Regression test: wide tasks never triggered preemption."""
     cluster = PreemptingCluster(4, 4)
-    jobs = [cluster.begin("ann"), cluster.begin("bob", needs=ResourceRequest(2_000))]
+    jobs = [cluster.begin("ann"), cluster.begin("bob", resources=ResourceRequest(2_000))]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [4, 0]
 
@@ -71,7 +71,7 @@ def test_gpu_task_preempts_only_gpu_attempt() -> None:
     """Other attempts do not block it."""
     cluster = PreemptingCluster(4, 4)
     gpu = ResourceRequest(gpus=1)
-    jobs = [cluster.begin("ann", 2, needs=gpu), cluster.begin("cy", 6), cluster.begin("bob", 1, needs=gpu)]
+    jobs = [cluster.begin("ann", 2, resources=gpu), cluster.begin("cy", 6), cluster.begin("bob", 1, resources=gpu)]
     cluster.wait(30)
     assert cluster.slots_of(*jobs) == [1, 6, 1] and cluster.preempted(*jobs) == [1, 0, 0]
 
@@ -133,7 +133,7 @@ GPU = ResourceRequest(gpus=1)
 JOBS = st.fixed_dictionaries({
     "user": st.sampled_from("ab"), "maps": st.integers(2, 9), "queue": st.sampled_from(sorted(QUEUES)),
     "priority": st.sampled_from(Priority), "slots_max": st.sampled_from((0, 0, 1, 3)),
-    "needs": st.sampled_from((ResourceRequest(), ResourceRequest(), ResourceRequest(2_000), ResourceRequest(3_000),
+    "resources": st.sampled_from((ResourceRequest(), ResourceRequest(), ResourceRequest(2_000), ResourceRequest(3_000),
     ResourceRequest(gpus=1))),
 })  # fmt: skip
 
@@ -152,8 +152,8 @@ def test_preemption_converges(jobs: list[dict[str, Any]], workers: list[int]) ->
 
 @settings(max_examples=20, deadline=None, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=4), st.booleans())
-@example([{"user": "a", "priority": Priority.LOW, "needs": ResourceRequest(3_000)}, {"user": "a"}], True)
-@example([{"user": "a"}, {"user": "a", "needs": GPU}, {"user": "a", "queue": "etl", "needs": GPU}], False)
+@example([{"user": "a", "priority": Priority.LOW, "resources": ResourceRequest(3_000)}, {"user": "a"}], True)
+@example([{"user": "a"}, {"user": "a", "resources": GPU}, {"user": "a", "queue": "etl", "resources": GPU}], False)
 def test_no_job_starves_alongside_endless_jobs(jobs: list[dict[str, Any]], preempts: bool) -> None:
     """Every job eventually finishes a task, with or without preemption. Tasks take 100 s."""
     cluster = PreemptingCluster(3, preempt_s=10.0 if preempts else 0.0)

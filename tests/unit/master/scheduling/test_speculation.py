@@ -172,7 +172,9 @@ def test_speculative_attempts_are_limited_per_job(cluster: FakeCluster) -> None:
         if session == fast:
             report(cluster, fast, start, 2_000)
     run_slowly(cluster, slow, 30_000)
-    assert cluster.state.jobs[JOB].stages[MAP].speculative_started == cluster.state.jobs[JOB].submit.extras_max == 10
+    assert (
+        cluster.state.jobs[JOB].stages[MAP].speculative_started == cluster.state.jobs[JOB].submit.speculative_max == 10
+    )
 
 
 def test_large_partition_is_not_straggler(cluster: FakeCluster) -> None:  # noqa: F811

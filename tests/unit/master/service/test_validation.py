@@ -126,7 +126,7 @@ class Scene(FuzzedMaster):
     [
         ({"name": "x" * 2_000}, "name: found 2000 characters"),
         ({"job": "nonsense"}, "job: found 'nonsense'"),
-        ({"needs": ResourceRequest(gpus=-1)}, "needs.gpus: found -1"),
+        ({"resources": ResourceRequest(gpus=-1)}, "resources.gpus: found -1"),
         ({"stages": []}, "number of stages: found 0"),
         ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),
         ({"stages": [StageSpec(MAP, TaskKind.MERGE, 1, True)]}, "found kind merge"),

@@ -97,7 +97,7 @@ def test_every_phase_is_reachable_and_can_reach_clean_phase() -> None:
     while grown := {following for (state, _), following in TRANSITIONS.items() if state in reached} - reached:
         reached |= grown
     assert reached == set(JobPhase)
-    tidy = {state for state in JobPhase if is_cleaned_up(state)}
-    while grown := {state for (state, _), following in TRANSITIONS.items() if following in tidy} - tidy:
-        tidy |= grown
-    assert tidy == set(JobPhase)
+    cleaned_up = {state for state in JobPhase if is_cleaned_up(state)}
+    while grown := {state for (state, _), following in TRANSITIONS.items() if following in cleaned_up} - cleaned_up:
+        cleaned_up |= grown
+    assert cleaned_up == set(JobPhase)

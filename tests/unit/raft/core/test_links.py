@@ -29,7 +29,7 @@ from jobrunner.raft.core.snapshot import Snapshot, read_chunk
 from tests.support.raft_group import SETTINGS, RaftGroup, StoredSnapshotStub
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
-SMALL_CHUNKS = replace(SETTINGS, snapshot_piece_bytes=10)
+SMALL_CHUNKS = replace(SETTINGS, snapshot_chunk_bytes=10)
 
 
 def give_logs(group: RaftGroup, logs: dict[MemberId, list[int]], *, term: int) -> None:

@@ -228,7 +228,7 @@ def test_drivers_take_restore_and_transfer_snapshots(tmp_path: Path) -> None:
     """A follower that lags beyond the retained log receives a snapshot, and a restart resumes from it."""
     settings = RaftSettings(
         heartbeat_ms=20, election_ms=150, segment_bytes_max=400, snapshot_entries=20, trailing_entries=5,
-        snapshot_piece_bytes=40,
+        snapshot_chunk_bytes=40,
     )  # fmt: skip
 
     async def run() -> None:

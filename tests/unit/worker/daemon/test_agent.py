@@ -496,7 +496,7 @@ def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, f
             job = cluster.job(StepCode(words, hangs_in_reduce), ["a\n"], params={"reading": str(reading)})
             await master.do(job, TaskKind.SETUP)
             await master.do(job, TaskKind.MAP)
-            master.beat_ms = 60_000
+            master.heartbeat_ms = 60_000
             beats = len(master.beats)
             await until(lambda: len(master.beats) > beats, "the last regular beat")
             start = job.start(master.token(), TaskKind.REDUCE, 0, version=1)
@@ -730,16 +730,16 @@ def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, fork_server:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(("tidy", "stays"), [(True, False), (False, True)])
+@pytest.mark.parametrize(("cleaned_up", "stays"), [(True, False), (False, True)])
 def test_late_setup_leaves_no_staging_directory(
-    tmp_path: Path, fork_server: ForkServerHandle, tidy: bool, stays: bool
+    tmp_path: Path, fork_server: ForkServerHandle, cleaned_up: bool, stays: bool
 ) -> None:
     """It would leak next to the output. The staging directory of a running job must not be deleted, however."""
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words), ["a\n"], reducers=0)
-            cluster.master.verdict, cluster.master.tidy = (lambda _: Verdict.GONE), tidy
+            cluster.master.verdict, cluster.master.cleaned_up = (lambda _: Verdict.GONE), cleaned_up
             await cluster.master.do(job, TaskKind.SETUP)
             stage = job.output.parent / f".{job.output.name}.jr-{job.id}"
             await until(lambda: cluster.master.asked_jobs, "a question about the job")
