@@ -27,7 +27,7 @@ from jobrunner.formats.outputs import (
 )
 from jobrunner.formats.text import (
     NotingWriter,
-    json_default,
+    json_encoder,
     recorded_types,
 )
 from jobrunner.ids import RecordPosition
@@ -35,6 +35,7 @@ from jobrunner.spec.column_types import ColumnType
 from jobrunner.storage.partition_columns import file_columns
 
 _decoder = msgspec.json.Decoder()
+_encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
 _EXACT = 1 << 53  # A float represents every integer up to this one exactly.
 
@@ -169,8 +170,7 @@ class JsonWriter(NotingWriter):
 
     def _form(self, key: Any, value: Any) -> bytes:
         try:
-            pair = {"key": key, "value": value}
-            return json.dumps(pair, ensure_ascii=False, default=json_default, allow_nan=False).encode() + b"\n"
+            return _encode({"key": key, "value": value}).encode() + b"\n"
         except UnicodeEncodeError as error:
             raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
         except (TypeError, ValueError, RecursionError) as error:

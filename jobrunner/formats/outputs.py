@@ -31,7 +31,7 @@ class BadOutput(TaskError):
 
 def as_pair(pair: Any) -> tuple[Any, Any]:
     """Return the key and value. Raises BadOutput for an item that is not a pair."""
-    if not isinstance(pair, tuple | list) or len(pair) != 2:
+    if not isinstance(pair, (tuple, list)) or len(pair) != 2:
         raise BadOutput(object_reuse.describe_non_pair(pair), value=f"{pair!r:.200}")
     return pair[0], pair[1]
 

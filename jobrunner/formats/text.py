@@ -17,11 +17,12 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
-from datetime import date, time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time
 from decimal import Decimal
-from itertools import chain, islice
-from typing import Any, BinaryIO
+from itertools import islice
+from typing import Any, BinaryIO, cast
 
 import msgspec
 
@@ -49,7 +50,6 @@ _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
 _ESCAPED = re.compile(r"\\([tnr\\])")
 _UNESCAPED = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
 _BYTES = [chr(i) if 32 <= i < 127 and i != 92 else "\\\\" if i == 92 else f"\\x{i:02x}" for i in range(256)]
-_PLAIN = {str, int}
 
 
 class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
@@ -106,10 +106,11 @@ class NotingWriter(ChunkedWriter):
         self._notes = notes
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
-        source, count, copy = iter(pairs), 0, object_reuse.copy_containers
-        while some := [(self._form(*as_pair(pair)), copy(pair)) for pair in islice(source, CHUNK_PAIRS)]:
-            self._write_chunk([form for form, _ in some])
-            self._notes.add(*zip(*[pair for _, pair in some], strict=True))
+        source, count, form, copy = map(as_pair, pairs), 0, self._form, object_reuse.copy_container
+        while some := [(form(key, value), key, copy(value)) for key, value in islice(source, CHUNK_PAIRS)]:
+            forms, keys, values = zip(*some, strict=True)
+            self._write_chunk(list(forms))
+            self._notes.add(keys, values)
             count += len(some)
         return count
 
@@ -137,20 +138,15 @@ class TextWriter(NotingWriter):
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
         source, count = iter(pairs), 0
-        while chunk := object_reuse.take_until_mutable(source, CHUNK_PAIRS):
-            self._file.write(encode_text(_fast(chunk) or "".join(map(_line, chunk))))
-            self._notes.add(*zip(*chunk, strict=True))
-            count += len(chunk)
-            if not object_reuse.is_immutable_pair(chunk[-1]):
-                break
-        # Values may be mutable from here on, so each pair is formatted before the iterator advances.
-        return count + super().write_pairs(source)
-
-    def _form(self, key: Any, value: Any) -> str:
-        return f"{format_text(key)}\t{format_text(value)}\n"
-
-    def _write_chunk(self, forms: list[str]) -> None:
-        self._file.write(encode_text("".join(forms)))
+        while True:
+            keys, values = _take_columns(source)
+            if not keys.values:
+                return count
+            parts = ["", "\t", "", "\n"] * len(keys.values)
+            parts[0::4], parts[2::4] = keys.texts(), values.texts()
+            self._file.write(encode_text("".join(parts)))
+            self._notes.add(keys.values, values.values)
+            count += len(keys.values)
 
     def write_columns(self, keys: Any, values: Any) -> bool:
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
@@ -203,25 +199,47 @@ def _text_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator
         yield make_key(key), make_value(value)
 
 
-def _fast(pairs: list[Any]) -> str | None:
-    """Format str and int pairs that need no escaping. Return None for any other pairs."""
-    try:
-        if not set(map(type, pairs)) <= {tuple, list} or set(map(len, pairs)) != {2}:
-            return None
-        if not set(map(type, chain.from_iterable(pairs))) <= _PLAIN:
-            return None
-        text = "".join([f"{key}\t{value}\n" for key, value in pairs])
-    except (TypeError, ValueError):
-        return None
-    count = len(pairs)
-    if text.count("\t") != count or text.count("\n") != count or "\r" in text or "\\" in text:
-        return None
-    return text
+class _TextColumn:
+    """The keys or the values of a chunk. Scalars are appended to `values`, and formatted together later."""
+
+    def __init__(self) -> None:
+        self.values: list[Any] = []
+        self._texts: dict[int, str] = {}  # By index in `values`.
+
+    def capture(self, value: Any) -> Any:
+        """Format the next value now, since user code may modify it, and return what to append. Raises BadOutput."""
+        self._texts[len(self.values)] = _FORMATTERS.get(type(value), format_text)(value)
+        return object_reuse.copy_container(value)
+
+    def ends_large(self) -> bool:
+        return object_reuse.is_large(self._texts.get(len(self.values) - 1, self.values[-1]))
+
+    def texts(self) -> list[str]:
+        """Return all values as text. Raises BadOutput."""
+        values, texts = self.values, self._texts
+        if texts:
+            return [texts[row] if row in texts else format_text(value) for row, value in enumerate(values)]
+        kind, *others = set(map(type, values))
+        if kind is str and not others and not any(map("".join(values).__contains__, _ESCAPES)):
+            return values
+        try:
+            return list(map(format_text if others else _FORMATTERS.get(kind, format_text), values))
+        except ValueError:  # An integer with too many digits for `repr`.
+            return list(map(format_text, values))
 
 
-def _line(pair: Any) -> str:
-    key, value = as_pair(pair)
-    return f"{format_text(key)}\t{format_text(value)}\n"
+def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
+    """Take a chunk of pairs, which is shorter if they are large. Raises BadOutput."""
+    keys, values, scalars = _TextColumn(), _TextColumn(), object_reuse.IMMUTABLE
+    key_list, value_list, step = keys.values, values.values, object_reuse.SIZE_CHECK_PAIRS
+    for end in range(step, CHUNK_PAIRS, step):
+        for pair in islice(source, step):
+            key, value = pair if type(pair) is tuple and len(pair) == 2 else as_pair(pair)
+            key_list.append(key if type(key) in scalars else keys.capture(key))
+            value_list.append(value if type(value) in scalars else values.capture(value))
+        if len(key_list) < end or keys.ends_large() or values.ends_large():
+            break
+    return keys, values
 
 
 def as_bytes(value: Any) -> bytes:
@@ -308,7 +326,7 @@ def _decimal_text(value: int) -> str:
 
 def _json(value: Any) -> str:
     try:
-        return json.dumps(value, ensure_ascii=False, default=json_default)
+        return _encode_json(value)
     except (TypeError, ValueError, RecursionError) as error:
         shown = f"{value!r:.200}"
         raise BadOutput(
@@ -319,10 +337,37 @@ def _json(value: Any) -> str:
 def json_default(value: Any) -> Any:
     if isinstance(value, Decimal):
         return str(value)
-    if isinstance(value, date | time):
+    if isinstance(value, (date, time)):
         return value.isoformat()
     if isinstance(value, bytes):
         return "".join([_BYTES[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
         return value_types.plain_value(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
+
+
+def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
+    """Return a function like `json.dumps`, which spends most of its time on a small value in creating a C encoder.
+
+    That encoder is undocumented, so `json.dumps` takes over after any error.
+    """
+    ancestors: dict[int, Any] = {}  # For the detection of cycles.
+    encode: Any = None
+    with suppress(AttributeError, TypeError):
+        make, quote = cast(Any, json.encoder).c_make_encoder, json.encoder.encode_basestring
+        encode = make(ancestors, json_default, quote, None, ": ", ", ", False, False, allow_nan)
+
+    def dumps(value: Any) -> str:
+        try:
+            return "".join(encode(value, 0))
+        except Exception:
+            ancestors.clear()
+        return json.dumps(value, ensure_ascii=False, default=json_default, allow_nan=allow_nan)
+
+    return dumps
+
+
+_encode_json = json_encoder(allow_nan=True)
+_FORMATTERS: dict[type, Callable[[Any], str]] = {  # What `format_text` would select for these exact types.
+    int: repr, float: repr, tuple: _json, list: _json, dict: _json, date: _json, datetime: _json,
+}  # fmt: skip

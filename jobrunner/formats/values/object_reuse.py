@@ -10,11 +10,9 @@ advances the iterator.
 
 import copy
 import pickle
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import islice
 from numbers import Number
 from sys import getsizeof
 from typing import Any
@@ -26,36 +24,12 @@ from jobrunner.errors import TaskError
 SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
 
 IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
-_CONTAINERS = (list, dict, np.ndarray)
+_CONTAINERS = frozenset({list, dict, np.ndarray})
 _LARGE_BYTES = 65_536
 
 
 class RefilledList(TaskError):
     """A map or reduce function yielded the same list object, with new contents, as several pairs."""
-
-
-def take_until_mutable(source: Iterator[Any], count: int) -> list[Any]:
-    """Take up to `count` pairs from user code, stopping early after a mutable value or large pairs.
-
-    Also stops after an item that is not a pair; the caller must report it. Raises RefilledList, and propagates errors
-    from `source`.
-    """
-    some: list[Any] = []
-    take = some.append
-    try:
-        for start in range(0, count, SIZE_CHECK_PAIRS):
-            for pair in islice(source, min(SIZE_CHECK_PAIRS, count - start)):
-                take(pair)
-                _, value = pair
-                if type(value) not in IMMUTABLE and not is_immutable(value):
-                    return some
-            if len(some) < start + SIZE_CHECK_PAIRS or is_large(some[-1]):
-                break
-    except (TypeError, ValueError):
-        if not some or _is_pair(some[-1]):
-            raise  # The error came from `source`.
-    check_lists(some)
-    return some
 
 
 def check_lists(pairs: list[Any]) -> None:
@@ -88,10 +62,9 @@ def is_immutable(value: Any) -> bool:
     return type(value) in IMMUTABLE or isinstance(value, Number)  # Covers numpy scalars, fractions and so on.
 
 
-def copy_containers(pair: Any) -> tuple[Any, Any]:
-    """Return the pair with a shallow copy of a list, dict or array value, which suffices for type inference."""
-    key, value = pair
-    return key, value.copy() if type(value) in _CONTAINERS else value
+def copy_container(value: Any) -> Any:
+    """Return a shallow copy of a list, dict or array, which suffices for type inference, or else the value itself."""
+    return value.copy() if type(value) in _CONTAINERS else value
 
 
 def copy_if_mutable(value: Any) -> Any:

@@ -376,7 +376,7 @@ def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
 
 def _is_native(values: Iterable[Any]) -> bool:
     """Return True if JSON preserves the types of all values, at any depth."""
-    while values:
+    while not _NATIVE.issuperset(map(type, values)):
         nested = [value for value in values if type(value) not in _NATIVE]
         if not set(map(type, nested)) <= {list, dict}:
             return False

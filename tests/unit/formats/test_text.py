@@ -1,6 +1,8 @@
 """Text output: exactly one line per pair, regardless of its contents."""
 
 import io
+import json
+from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
 from enum import IntEnum, StrEnum
@@ -12,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.text import TextWriter, format_text
+from jobrunner.formats.text import TextWriter, format_text, json_default
 
 
 def text(*pairs: Any) -> bytes:
@@ -40,10 +42,41 @@ def test_values_are_written_in_documented_format(value: Any, written: str) -> No
 plain = st.text(st.characters(codec="utf-8"), max_size=5) | st.integers()
 
 
-@given(st.lists(st.tuples(plain | st.none() | st.booleans(), plain)))
+scalars = [plain, st.text("a\t\n\r\\"), st.none(), st.booleans(), st.floats(), st.dates(), st.decimals(), st.binary()]
+nested = st.recursive(st.one_of(scalars), lambda item: st.lists(item) | st.tuples(item, item), max_leaves=4)
+columns = st.one_of(st.lists(item, max_size=4) for item in (*scalars, nested))
+
+
+@given(st.builds(zip, columns, columns).map(list))
 def test_chunk_is_written_like_individual_pairs(pairs: list[Any]) -> None:
     """The fast and slow paths must agree."""
     assert text(*pairs) == "".join(f"{format_text(key)}\t{format_text(value)}\n" for key, value in pairs).encode()
+
+
+@given(nested)
+def test_containers_are_written_as_by_json_dumps(value: Any) -> None:
+    assert format_text([value]) == json.dumps([value], ensure_ascii=False, default=json_default)
+
+
+def test_reused_keys_values_and_pairs_are_captured_when_yielded() -> None:
+    def pairs() -> Iterator[Any]:
+        inner, pair = [0], ["k", 0]
+        for inner[0] in range(2):
+            pair[1] = inner[0]
+            yield from [pair, (inner, 1), (1, (inner,))]
+
+    file = io.BytesIO()
+    TextWriter(file).write_pairs(pairs())
+    assert file.getvalue() == b"k\t0\n[0]\t1\n1\t[[0]]\nk\t1\n[1]\t1\n1\t[[1]]\n"
+
+
+def test_cycle_is_rejected_and_does_not_affect_later_values() -> None:
+    value: list[Any] = []
+    value.append(value)
+    with pytest.raises(BadOutput, match="Circular reference"):
+        text(("a", value))
+    value[0] = 1
+    assert text(("a", value)) == b"a\t[1]\n"
 
 
 def test_non_utf8_bytes_round_trip() -> None:

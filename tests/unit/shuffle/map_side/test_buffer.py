@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.formats.values.object_reuse import RefilledList, take_until_mutable
+from jobrunner.formats.values.object_reuse import RefilledList
 from jobrunner.functions.pickling import _SEPARATOR
 from jobrunner.shuffle.kernels.columns import values_list
 from jobrunner.shuffle.map_side.buffer import BadPair, PairBuffer, counted_keys, unzip
@@ -102,6 +102,4 @@ def test_list_reused_as_pair_is_read_at_once_or_rejected() -> None:
     assert read(given()) == [("k", 0), ("k", 1), ("k", 2)]
     with pytest.raises(RefilledList, match="yield a tuple, or a new list"):
         unzip(list(given()))
-    with pytest.raises(RefilledList):
-        take_until_mutable(given(), 10)
     assert unzip([["k", 1], ["k", 2]]) == (["k", "k"], [1, 2])
