@@ -111,11 +111,6 @@ def read_once(parts: Iterable[Iterable[Any]]) -> Values:
     return items
 
 
-def doubled(size: int) -> int:
-    """Return twice the size, up to a limit. This is the default for `next_step`."""
-    return min(size * 2, 1 << 20)
-
-
 class Groups:
     """A caller of a reduce or combine function for each key of a sorted stream.
 
@@ -123,10 +118,10 @@ class Groups:
     size of the next one, which lets the caller report progress.
     """
 
-    def __init__(self, next_step: Callable[[int], int] = doubled) -> None:
+    def __init__(self, next_step: Callable[[int], int] | None = None) -> None:
         self.key = NO_KEY  # The key of the latest call.
-        self._next_step = next_step
-        self._step = 1
+        self._next_step = next_step or (lambda size: size)
+        self._step = 1 if next_step else _STREAMED - 1
         self._rest: Any = None  # The rows that follow the streamed group in its last batch.
 
     def apply(self, function: UserFunction, batches: Iterable[Any], sorter: GroupSorter | None = None) -> Iterator[Any]:
@@ -136,6 +131,10 @@ class Groups:
         `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue, ReadTwice.
         """
         return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
+
+    def apply_to_lists(self, function: UserFunction, keys: Iterable[Any], lists: list[list[Any]]) -> Iterator[Any]:
+        """Do as `apply` for groups that are already in memory."""
+        return chain.from_iterable(self._results(function, iter([zip(keys, lists, map(len, lists), strict=True)])))
 
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[Any]]:
         call, is_checked = function.call, function.always_iterable

@@ -1,18 +1,22 @@
 """Buffers that convert pairs from user code to rows, one chunk at a time.
 
-    pairs ─► chunk of up to CHUNK ─► key columns, value column ─► rows, once the buffer is full
+    pairs ─┬─► chunk of up to CHUNK ─► key columns, value column ─► rows, once the buffer is full
+           └─► GroupBuffer ─► combine function ─► pairs, which take the path above
 
 This is the per-pair hot path. A chunk is encoded while its objects are still in the CPU cache, mostly by built-ins that
-are implemented in C, and is then freed. The buffer holds only bytes, so its size is known exactly.
+are implemented in C, and is then freed. A PairBuffer holds only bytes, so its size is known exactly.
 """
 
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
 from itertools import chain, count, islice
 from numbers import Integral
-from operator import countOf, itemgetter
+from operator import countOf, itemgetter, length_hint
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -27,7 +31,8 @@ from jobrunner.formats.values.object_reuse import (
     is_immutable,
     is_large,
 )
-from jobrunner.functions.keys import DECODABLE, encode_joined, joined_keys
+from jobrunner.functions.keys import DECODABLE, encode_joined, encode_keys, joined_keys, normalize_key
+from jobrunner.functions.pickling import RowPickler, load_rows
 from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum
 from jobrunner.functions.user_function import BadPair
 from jobrunner.shuffle.kernels.columns import (
@@ -46,8 +51,13 @@ CHUNK = 2_000  # Pairs per chunk, sized to fit in the CPU cache.
 ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
 _INT64_END = 1 << 63
 _CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
+_GROUPED_STEP = 500  # Pairs between measurements of the new keys in a GroupBuffer.
+_OBJECT_BYTES = 56  # Estimated size of a number, a date or an empty string.
+_FLAT_BYTES: dict[Any, int] = {tuple: 48, list: 64, set: 216, frozenset: 216}  # Estimated sizes without the items.
 
 _PAIR_TYPES = {tuple, list}
+_SMALL = IMMUTABLE - {str, bytes}
+_KEY_TYPES = {NoneType, bool, int, float, Decimal, str, bytes, date, datetime, tuple}  # These need no validation.
 
 
 def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
@@ -320,6 +330,101 @@ class DistinctBuffer(PairBuffer):
         self._keys.add(keys)
         self._add_values(encode_values(keys, values, why="Distinct()"))
         return len(pairs), is_large(pairs[-1])
+
+
+class GroupBuffer:
+    """A buffer for a combine function, which needs Python objects: a list of values for each key.
+
+    Pairs are encoded only after they have been combined. The size is therefore an estimate, which depends only on the
+    pairs.
+    """
+
+    def __init__(self, bytes_max: int) -> None:
+        self.rows = 0
+        self._bytes, self._bytes_max = 0, bytes_max
+        self._groups: dict[Any, list[Any]] = defaultdict(list)
+        self._pickler = RowPickler()
+        self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
+        self._places: list[tuple[list[Any], int]] = []  # The list and index for each of those values.
+
+    @property
+    def is_full(self) -> bool:
+        return self._bytes >= self._bytes_max
+
+    def fill(self, source: Iterator[Any]) -> int:
+        """Consume the next chunk of pairs, as `PairBuffer.fill` does."""
+        count = 0
+        while count < CHUNK and not self.is_full:
+            known, wanted = len(self._groups), min(self.rows + count + 1, _GROUPED_STEP)
+            taken = self._read(islice(source, wanted))
+            self._bytes += 8 * taken + _key_bytes(list(islice(reversed(self._groups), len(self._groups) - known)))
+            count += taken
+            if taken < wanted:
+                break
+        if self._pickles:
+            for (values, index), value in zip(self._places, load_rows(b"".join(self._pickles)), strict=True):
+                values[index] = value
+            self._pickles, self._places = [], []
+        self.rows += count
+        return count
+
+    def _read(self, pairs: Iterator[Any]) -> int:
+        """Add pairs until the buffer is full, and return their count."""
+        groups, count, one = self._groups, 0, 1
+        for pair in pairs:
+            count += 1
+            try:
+                key, value = pair if type(pair) is tuple else _checked_pair(pair)
+                if value is one:  # The most common value, which takes no memory.
+                    groups[key].append(value)
+                    continue
+                values = groups[key]
+            except (TypeError, ValueError):  # Not a pair, or an unhashable key.
+                values = groups[normalize_key(_checked_pair(pair)[0])]
+            if type(value) in _SMALL:
+                values.append(value)
+                self._bytes += _OBJECT_BYTES
+            else:
+                self._bytes += self._append_copy(values, value)
+                if self._bytes >= self._bytes_max:
+                    break
+        return count
+
+    def _append_copy(self, values: list[Any], value: Any) -> int:
+        """Append a value as it is now, and return its estimated size. Raises BadValue."""
+        kind = type(value)
+        size = _FLAT_BYTES.get(kind, 0)
+        for item in value if size else (value,):
+            if type(item) is str or type(item) is bytes:
+                size += _OBJECT_BYTES + len(item)
+            elif type(item) in _SMALL:
+                size += _OBJECT_BYTES
+            else:
+                self._pickles.append(self._pickler.dump(value))
+                self._places.append((values, len(values)))
+                values.append(None)
+                return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])
+        values.append(value.copy() if kind is list or kind is set else value)
+        return size
+
+    def take(self) -> dict[Any, list[Any]]:
+        """Return the values of each key, and clear the buffer."""
+        groups, self._groups, self._bytes, self.rows = self._groups, defaultdict(list), 0, 0
+        return groups
+
+
+def _key_bytes(keys: list[Any]) -> int:
+    """Estimate the memory of new keys in a GroupBuffer. Raises UnsupportedKey."""
+    size, items = _CACHE_ENTRY_BYTES // 2 * len(keys), keys
+    while items:
+        kinds = set(map(type, items))
+        if not kinds <= _KEY_TYPES:
+            return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys))
+        size += _OBJECT_BYTES * len(items) + (0 if kinds <= _SMALL else sum(map(length_hint, items)))
+        if tuple not in kinds:
+            break
+        items = list(chain.from_iterable(items if len(kinds) == 1 else (item for item in items if type(item) is tuple)))
+    return size
 
 
 class KeyBuffer:

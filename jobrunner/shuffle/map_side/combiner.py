@@ -15,6 +15,8 @@ again when they are spilled or merged.
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import chain, compress
+from operator import itemgetter, not_
 from typing import Any
 
 import numpy as np
@@ -25,12 +27,11 @@ from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK
 from jobrunner.functions.user_function import BadPair, ready_function
 from jobrunner.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
-from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows, group_starts, with_first_originals
-from jobrunner.shuffle.kernels.groups import Groups, GroupSorter
+from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
+from jobrunner.shuffle.kernels.groups import Groups, sorted_values
 from jobrunner.shuffle.kernels.key_counts import count_rows
-from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_order, sorted_chunks
 from jobrunner.shuffle.map_side.batch_rows import CountedKeys, bare_rows, column_keys, distinct_values, rows_of
-from jobrunner.shuffle.map_side.buffer import ROWS_MAX, PairBuffer
+from jobrunner.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
@@ -38,22 +39,22 @@ _TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed a 
 _SINGLES_MAX = 10_000  # If more keys in a buffer have a single value, they bypass the combine function.
 
 
-def combiner_for(combine: Combine | None, *, buffer_bytes: int, sorter: GroupSorter | None) -> "NoCombiner":
-    """Return the combiner for a job's `combine`. With `sorter`, a combine function receives sorted values."""
+def combiner_for(combine: Combine | None, bytes_max: int, *, merges_keys: bool, sorts_values: bool) -> "NoCombiner":
+    """Return the combiner for a job's `combine`, with a buffer of `bytes_max`. See PairBuffer for `merges_keys`."""
     match combine:
         case None:
-            return NoCombiner()
+            return NoCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
         case Count():
-            return CountCombiner(combine, buffer_bytes // 16)
+            return CountCombiner(KeyOnlyBuffer(bytes_max), combine, bytes_max // 16)
         case Sum():
-            return SumCombiner(combine, buffer_bytes // 16)
+            return SumCombiner(PairBuffer(bytes_max, combine), combine, bytes_max // 16)
         case TopK():
-            return TopCombiner(combine)
+            return TopCombiner(PairBuffer(bytes_max), combine)
         case Distinct():
-            return DistinctCombiner(combine)
+            return DistinctCombiner(DistinctBuffer(bytes_max), combine)
         case BuiltinReducer():
-            return FoldCombiner(combine)
-    return FunctionCombiner(combine, buffer_bytes, sorter)
+            return FoldCombiner(PairBuffer(bytes_max, combine), combine)
+    return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, sorts_values=sorts_values)
 
 
 class NoCombiner:
@@ -61,6 +62,20 @@ class NoCombiner:
 
     # Folds rows with equal keys in later passes; None if they must not be folded.
     reducer: BuiltinReducer | None = None
+
+    def __init__(self, buffer: PairBuffer) -> None:
+        self._buffer = buffer
+
+    @property
+    def buffer(self) -> PairBuffer | GroupBuffer:
+        """The buffer for the next pairs."""
+        return self._buffer
+
+    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[Any]:
+        """Empty the buffer and return its combined rows. `sample` receives the keys. Raises BadValue, TaskError."""
+        keys, values = self._buffer.take()
+        sample(keys)
+        return self.combine(keys, values)
 
     def opening(self) -> Iterable[Any]:
         """Call the combine function's setup() and yield the rows that it emits."""
@@ -92,7 +107,8 @@ class FoldCombiner(NoCombiner):
 
     reducer: BuiltinReducer
 
-    def __init__(self, reducer: BuiltinReducer) -> None:
+    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer) -> None:
+        super().__init__(buffer)
         self.reducer = reducer
 
     def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
@@ -131,8 +147,8 @@ class CountCombiner(FoldCombiner):
     It holds back rows until `count_bytes` of short keys are pending.
     """
 
-    def __init__(self, reducer: BuiltinReducer, count_bytes: int) -> None:
-        super().__init__(reducer)
+    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, count_bytes: int) -> None:
+        super().__init__(buffer, reducer)
         self._count_bytes = count_bytes
         self._counted: CountedKeys | None = None
         self._keys_repeat = False
@@ -186,41 +202,50 @@ class FunctionCombiner(NoCombiner):
     Rows from the function's setup() and close() are not combined again.
     """
 
-    def __init__(self, function: Any, buffer_bytes: int, sorter: GroupSorter | None) -> None:
-        self._function, self._sorter = ready_function(function), sorter
-        self._output = PairBuffer(buffer_bytes, merges_keys=False)
+    def __init__(self, buffer: PairBuffer, function: Any, bytes_max: int, *, sorts_values: bool) -> None:
+        super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
+        self._groups = GroupBuffer(bytes_max)
+        self._function, self._sorts_values = ready_function(function), sorts_values
         self._rows_in = self._rows_out = 0
 
     @property
-    def _pays(self) -> bool:
-        return self._rows_in < _TRIAL_ROWS or self._rows_out * 4 <= self._rows_in * 3
+    def buffer(self) -> PairBuffer | GroupBuffer:
+        pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 4 <= self._rows_in * 3
+        return self._groups if pays else self._buffer
 
     def opening(self) -> Iterable[Any]:
         return self._rows_from(self._function.opening)
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
-        return self._combine_rows(keys.with_values(values))
+    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[Any]:
+        if not self._groups.rows:
+            return super().flush(sample)
+        self._rows_in += self._groups.rows
+        combined = list(self._rows_from(self._combine_groups))
+        for rows in combined:
+            self._rows_out += len(rows)
+            sample(keys_of(rows))
+        return combined
 
-    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
-        return self._combine_rows(rows_of(keys, values, None))
+    def _combine_groups(self) -> Iterator[Any]:
+        groups = self._groups.take()
+        keys, lists = list(groups), list(groups.values())
+        singles: Iterable[Any] = ()
+        is_single = [len(values) == 1 for values in lists]
+        if is_single.count(True) > _SINGLES_MAX:
+            singles = zip(compress(keys, is_single), map(itemgetter(0), compress(lists, is_single)), strict=True)
+            keys, lists = (list(compress(some, map(not_, is_single))) for some in (keys, lists))
+        if self._sorts_values:
+            lists = list(map(sorted_values, keys, lists))
+        return chain(singles, Groups().apply_to_lists(self._function, keys, lists))
 
     def closing(self) -> Iterable[Any]:
         return self._rows_from(self._function.closing)
 
-    def _combine_rows(self, rows: Any) -> Iterable[Any]:
-        if not self._pays:
-            return [rows]
-        self._rows_in += len(rows)
-        singles, order = _split_off_singles(rows, sort_order(rows.column("key")))
-        batches = sorted_chunks(rows, order)
-        combined = [*singles, *self._rows_from(lambda: Groups().apply(self._function, batches, self._sorter))]
-        self._rows_out += sum(map(len, combined))
-        return combined
-
     def _rows_from(self, emit: Callable[[], Iterable[Any]]) -> Iterator[Any]:
         """Call `emit` and yield the pairs that it returns as batches of rows."""
+        assert not self._buffer.rows
         with self._naming_function():
-            pairs, output = iter(emit()), self._output
+            pairs, output = iter(emit()), self._buffer
             while (count := output.fill(pairs)) or output.rows:
                 if output.is_full or not count:
                     keys, values = output.take()
@@ -233,14 +258,3 @@ class FunctionCombiner(NoCombiner):
             yield
         except (BadPair, BadValue, UnsupportedKey) as error:
             raise TaskError(f"combine function {self._function.name}: {error}") from error
-
-
-def _split_off_singles(rows: Any, order: Any) -> tuple[list[Any], Any]:
-    """If many keys have only one row, return batches of those rows, and the rest of `order`, which sorts the rows."""
-    if len(rows) <= _SINGLES_MAX or has_repeated_keys(rows.column("key")):
-        return [], order
-    starts = group_starts(rows.column("key").take(number_column(order)))
-    singles = starts[np.diff(starts, append=len(order)) == 1]
-    if len(singles) <= _SINGLES_MAX:
-        return [], order
-    return [rows.take(number_column(np.sort(order[singles])))], np.delete(order, singles)

@@ -8,7 +8,6 @@ pairs and how they are divided among calls to `add`, never on timing or free mem
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -18,13 +17,13 @@ import numpy as np
 
 from jobrunner.arrow import number_column
 from jobrunner.files import make_directories
-from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct
+from jobrunner.functions.reducers import Distinct
 from jobrunner.functions.total_order import cut_order
 from jobrunner.functions.user_function import BadPair
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.shuffle.files.blocks import PartitionFile
-from jobrunner.shuffle.files.merge import merge_all, sort_group
+from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
 from jobrunner.shuffle.kernels.columns import (
     KeyColumns,
@@ -41,8 +40,8 @@ from jobrunner.shuffle.kernels.columns import (
 from jobrunner.shuffle.kernels.fold import fold_rows, group_starts
 from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
 from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_order, sorted_chunks
-from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks
-from jobrunner.shuffle.map_side.buffer import DistinctBuffer, KeyOnlyBuffer, PairBuffer, chunks
+from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
+from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.shuffle.timing import phase, phased
 from jobrunner.spec.plan_values import ShufflePlan
@@ -102,9 +101,7 @@ class MapOutputWriter:
         self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
         self._is_composite = isinstance(combine, Distinct)
         self._sorts_values = plan.sort_values and is_reduced
-        self._buffer = _buffer_for(combine, self._half, merges_keys=is_reduced)
-        sorter = partial(sort_group, plan, self._scratch) if self._sorts_values else None
-        self._combiner = combiner_for(combine, buffer_bytes=self._half, sorter=sorter)
+        self._combiner = combiner_for(combine, self._half, merges_keys=is_reduced, sorts_values=self._sorts_values)
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
         self._held: list[Any] = []  # Combined but unsorted rows or BareRows.
@@ -126,11 +123,12 @@ class MapOutputWriter:
 
     def add_counted(self, items: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
         """Add bare keys and (key, 1) pairs for Count(). Otherwise the same as `add`."""
-        assert isinstance(self._buffer, KeyOnlyBuffer), "bare keys are for Count()"
+        buffer = self._buffer
+        assert isinstance(buffer, KeyOnlyBuffer), "bare keys are for Count()"
         total = 0
         for chunk in chunks(items):
-            self._buffer.add_counted(chunk)
-            if self._buffer.is_full:
+            buffer.add_counted(chunk)
+            if buffer.is_full:
                 self._flush()
             total += len(chunk)
             progress()
@@ -142,6 +140,8 @@ class MapOutputWriter:
         Count() needs no `value` column. The output is the same as from `add` with these rows as pairs, but rows are
         combined in larger chunks. Raises BadPair for other columns.
         """
+        if isinstance(self._buffer, GroupBuffer):
+            return self.add(table_pairs(table))
         if self._combiner.reducer is None:
             self._held_max = self._half * 3 // 2  # The pair buffer stays empty, so held rows can use its memory.
         keys_only = isinstance(self._buffer, KeyOnlyBuffer)
@@ -156,12 +156,7 @@ class MapOutputWriter:
         if not self._buffer.rows:
             return
         with phase(self._flush_phase):
-            keys, values = self._buffer.take()
-            self._heavy_hitters.add(keys)
-            if self._sorts_values:  # Reducers sort the values. Checking one here reports most mistakes early.
-                first = keys.with_values(values).slice(0, 1)
-                encode_values(keys_of(first).to_list(), values_list(first.column("value")), why="sort_values")
-            combined = list(self._combiner.combine(keys, values))
+            combined = list(self._combiner.flush(self._heavy_hitters.add))
         self._hold_all(combined)
 
     def _hold_all(self, batches: Iterable[Any]) -> None:
@@ -182,6 +177,9 @@ class MapOutputWriter:
         size = rows.bytes if isinstance(rows, BareRows) else rows_bytes(rows)
         if size > self._plan.record_bytes_max:
             self._check_largest(join_rows([rows]))
+        if self._sorts_values and not self._held:  # Reducers sort the values. This reports most mistakes early.
+            first = join_rows([rows]).slice(0, 1)
+            encode_values(keys_of(first).to_list(), values_list(first.column("value")), why="sort_values")
         self._held.append(rows)
         self._held_bytes += size
 
@@ -198,6 +196,10 @@ class MapOutputWriter:
                 f"the pair with key {key!r:.200} is {size} bytes, more than shuffle.record_bytes_max = "
                 f"{self._plan.record_bytes_max} bytes"
             )
+
+    @property
+    def _buffer(self) -> PairBuffer | GroupBuffer:
+        return self._combiner.buffer
 
     @property
     def _scratch(self) -> Path:
@@ -328,14 +330,6 @@ class MapOutputWriter:
             runs: list[Run] = [spill[reducer] for spill in self._spills]
             runs.append(RowsRun(held, order, self._plan))
             yield phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
-
-
-def _buffer_for(combine: Combine | None, bytes_max: int, *, merges_keys: bool) -> PairBuffer:
-    reducer = combine if isinstance(combine, BuiltinReducer) else None
-    kind = (
-        KeyOnlyBuffer if isinstance(reducer, Count) else DistinctBuffer if isinstance(reducer, Distinct) else PairBuffer
-    )
-    return kind(bytes_max, reducer, merges_keys=merges_keys)
 
 
 def write_block(

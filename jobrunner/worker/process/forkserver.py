@@ -281,6 +281,8 @@ def _import_modules() -> None:
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners):
         msgspec.msgpack.Decoder(kind)
     gc.freeze()
+    # Tasks hold thousands of records and groups at once, which the default thresholds would have traversed many times.
+    gc.set_threshold(5_000, 10, 50)
 
 
 def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pid: int) -> None:

@@ -19,11 +19,23 @@ from hypothesis import strategies as st
 
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import UnsupportedKey, encode_keys
-from jobrunner.functions.reducers import BadValue, BuiltinReducer, Collect, Count, Distinct, First, Max, Mean, Min, Sum
+from jobrunner.functions.reducers import (
+    BadValue,
+    BuiltinReducer,
+    Collect,
+    Count,
+    Distinct,
+    Each,
+    First,
+    Max,
+    Mean,
+    Min,
+    Sum,
+)
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
 from jobrunner.shuffle.files.blocks import read_index
 from jobrunner.shuffle.kernels.partition import hash_column, partition_of
-from jobrunner.shuffle.map_side.buffer import BadPair, PairBuffer
+from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
 from jobrunner.shuffle.map_side.writer import BlockSummary
 from tests.support.shuffle_pipeline import (
     EQUAL_KEYS,
@@ -103,9 +115,20 @@ def check_user_combine(maps: list[Pairs], reducers: int) -> None:
     assert_output(outputs, {key: sum(values) for key, values in model(maps).items()})
 
 
+@settings(max_examples=30, deadline=None)
+@given(maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=3))
+def check_identity_combine(maps: list[Pairs]) -> None:
+    outputs, _ = run(maps, 2, collect, Each())
+    assert_output(outputs, model(maps))
+
+
 @small
 def test_combiner_does_not_change_result() -> None:
-    check_user_combine()
+    """That holds for values of any type, and also if the combiner is bypassed in the middle of a map."""
+    for trial_rows in (5, 1_000):
+        with patch("jobrunner.shuffle.map_side.combiner._TRIAL_ROWS", trial_rows):
+            check_user_combine()
+            check_identity_combine()
 
 
 @settings(max_examples=20, deadline=None)
@@ -195,7 +218,7 @@ def test_unsummable_value_error_names_key(value: Any) -> None:
 @pytest.mark.parametrize("pairs", [["ab"], [("a", 1), ("a",)], [("a", 1, 2)], [1], [None]])
 def test_non_pair_is_rejected(pairs: list[Any]) -> None:
     """A two-letter string would otherwise unpack as a key and a value."""
-    for combine in (None, Sum()):
+    for combine in (None, Sum(), Each()):
         with pytest.raises(BadPair, match="pairs, got"):
             run([pairs], 1, collect, combine)
 
@@ -214,22 +237,24 @@ def test_non_iterable_reducer_or_combiner_result_is_rejected() -> None:
 
 
 def test_bad_key_is_rejected_on_every_path() -> None:
-    for combine in (None, Sum(), Count()):
-        with pytest.raises(UnsupportedKey, match="list"):
-            run([[("a", 1), ([1], 1)]], 1, collect, combine)
+    for combine, key in itertools.product((None, Sum(), Count(), Each()), ([1], ("a", frozenset()))):
+        with pytest.raises(UnsupportedKey, match=r"list|frozenset"):
+            run([[("a", 1), (key, 1)]], 1, collect, combine)
 
 
-def test_value_mutated_after_yield_is_kept_as_yielded() -> None:
+@pytest.mark.parametrize("combine", [None, Each()], ids=repr)
+@pytest.mark.parametrize("wrap", [lambda held: held, lambda held: (1, held), lambda held: {"a": [held]}])
+def test_value_mutated_after_yield_is_kept_as_yielded(combine: Any, wrap: Callable[[Any], Any]) -> None:
     """Otherwise a generator that reuses one list would produce its final state everywhere."""
 
-    def again() -> Iterator[tuple[str, list[int]]]:
+    def again() -> Iterator[tuple[str, Any]]:
         held: list[int] = []
-        for i in range(5_000):
+        for i in range(3_000):
             held[:] = [i]
-            yield "k", held
+            yield "k", wrap(held)
 
-    (pairs,), _ = run([again()], 1, collect)
-    assert pairs == [("k", [[i] for i in range(5_000)])]
+    (pairs,), _ = run([again()], 1, collect, combine)
+    assert pairs == [("k", [wrap([i]) for i in range(3_000)])]
 
 
 @pytest.mark.parametrize("steady", [1, 700, 5_000])
@@ -265,8 +290,11 @@ def test_sums_use_values_as_yielded() -> None:
 @pytest.mark.parametrize("value", [b"x" * 10_000, [b"x" * 10_000], (1, b"x" * 10_000)], ids=type)
 def test_few_large_values_are_buffered_at_once(value: Any) -> None:
     """A chunk of 2,000 one-megabyte values would exhaust memory regardless of the buffer limit."""
-    buffer, pairs = PairBuffer(32_768), zip(range(200), itertools.repeat(value))
-    assert [buffer.fill(pairs) for _ in range(3)] == [1, 1, 1]
+    for buffer in (PairBuffer(32_768), GroupBuffer(32_768)):
+        pairs = zip(range(200), itertools.repeat(value))
+        while not buffer.is_full:
+            buffer.fill(pairs)
+        assert buffer.rows <= 4
 
 
 def test_references_within_value_are_preserved() -> None:
