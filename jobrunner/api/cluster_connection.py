@@ -239,9 +239,6 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-# --- the cluster token, shared by clients and daemons ----------------------------------------------------------------
-
-
 TOKEN_FILE = "JOBRUNNER_TOKEN_FILE"  # An environment variable.
 HOME = Path(".jobrunner")  # The cluster directory that commands and clients use by default.
 

@@ -65,9 +65,6 @@ def _group(keys: Mapping[Node, Key]) -> dict[Key, list[Node]]:
     return groups
 
 
-# --- daemons ---
-
-
 def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
     for master in cluster.masters:
         if master.role == "down":
@@ -100,9 +97,6 @@ def unresponsive_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
     for reason, nodes in _group(reasons).items():
         fix = "check the worker's log, and restart it if it hangs; on a busy machine, raise --timeout"
         yield problem("workers", nodes, f"{names(nodes)} did not respond ({reason})", fix)
-
-
-# --- links ---
 
 
 def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], str]) -> Iterator[Problem]:
@@ -143,9 +137,6 @@ def _target_fix(targets: Sequence[Node]) -> str:
     if all(target.role == "master" for target in targets):
         return f"{opened} to all workers, and check that they resolve the master's name"
     return f"{opened} to all workers (`jobrunner worker --port` sets it), or advertise a reachable address with --host"
-
-
-# --- hosts ---
 
 
 def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[str]) -> Iterator[Problem]:
@@ -196,9 +187,6 @@ def host_failure_problems(failures: Mapping[Node, CheckFailed]) -> Iterator[Prob
     for failure, nodes in _group(failures).items():
         message = f"{names(nodes)} cannot read the package versions and the free disk space ({failure.reason})"
         yield problem("disk", nodes, message, "check the disks of the installation and of the worker's directory")
-
-
-# --- storage ---
 
 
 def access_problem(nodes: Sequence[Node], url: str, failure: CheckFailed, verb: str = "read") -> Problem:

@@ -76,7 +76,6 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
         raise SpecError(f"input_format: {type(format).__name__} failed{where}: {text}") from error
 
 
-# --- input directories -----------------------------------------------------------------------------------------------
 # The files in an input directory must form a complete data set:
 #
 #     a table with a transaction log    also contains deleted, replaced and uncommitted rows

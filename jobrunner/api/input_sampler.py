@@ -13,18 +13,18 @@ from typing import Any
 from jobrunner.api.definition import Step
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.inputs import RecordReader, open_piece
+from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.total_order import cut_points
-from jobrunner.functions.user_function import function_name, ready_map
+from jobrunner.functions.user_function import function_name, prepare_map
 from jobrunner.ids import AttemptId, JobId, StageName
 from jobrunner.runtime.inputs import MapInput, split_info
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
 from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
-from jobrunner.spec.plan_values import InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputPlan
 from jobrunner.storage.listing import Listing
 
 SAMPLES = 128
@@ -49,8 +49,8 @@ def sample_cuts(
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
-    pieces = plan_samples([abs(file.bytes) for file in listing.files], whole_files=whole_files)  # UNSIZED is -1.
-    open_sample = partial(_SampledInput, plan, listing, pieces)
+    ranges = plan_samples([abs(file.bytes) for file in listing.files], whole_files=whole_files)  # UNSIZED is -1.
+    open_sample = partial(_SampledInput, plan, listing, ranges)
     return cuts_of_sample(step, plan, open_sample, reducers=reducers, job=job, params=params)
 
 
@@ -69,7 +69,7 @@ def cuts_of_sample(
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
             with running(task):
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                mapped = MapRunner(open_sample(task, bad), ready_map(step), task)
+                mapped = MapRunner(open_sample(task, bad), prepare_map(step), task)
                 keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
     except Exception as caught:
         error = original_error(caught)
@@ -80,21 +80,21 @@ def cuts_of_sample(
     return cut_points(keys, reducers)
 
 
-def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[Piece]:
+def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[FileRange]:
     """Return the byte ranges to sample: whole files if they are small or unsplittable, else evenly spaced ranges."""
     total = sum(sizes)
     if whole_files or total <= SAMPLES * SAMPLE_BYTES:
-        files = [Piece(number, 0, size) for number, size in enumerate(sizes) if size]
+        files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
         return files[:: -(-len(files) // SAMPLES) or 1]
-    pieces, file, before = [], 0, 0
+    ranges, file, before = [], 0, 0
     for number in range(SAMPLES):
         at = total * number // SAMPLES
         while at >= before + sizes[file]:
             before += sizes[file]
             file += 1
         start = at - before
-        pieces.append(Piece(file, start, min(SAMPLE_BYTES, sizes[file] - start)))
-    return pieces
+        ranges.append(FileRange(file, start, min(SAMPLE_BYTES, sizes[file] - start)))
+    return ranges
 
 
 class _SampledInput:
@@ -102,10 +102,10 @@ class _SampledInput:
 
     bytes = 0
 
-    def __init__(self, plan: InputPlan, listing: Listing, pieces: list[Piece], task: Task, bad: BadRecords) -> None:
-        self._plan, self._listing, self._pieces, self._task, self.bad = plan, listing, pieces, task, bad
-        if pieces:  # For setup() and close(). A wrong file name can only skew the partition sizes.
-            task.split = split_info(listing.files, pieces[0])
+    def __init__(self, plan: InputPlan, listing: Listing, ranges: list[FileRange], task: Task, bad: BadRecords) -> None:
+        self._plan, self._listing, self._ranges, self._task, self.bad = plan, listing, ranges, task, bad
+        if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
+            task.split = split_info(listing.files, ranges[0])
 
     def records(self) -> Iterator[RecordReader]:
         return self._open(batches=False)
@@ -114,10 +114,10 @@ class _SampledInput:
         return self._open(batches=True)
 
     def _open(self, *, batches: bool) -> Iterator[RecordReader]:
-        for piece in self._pieces:
-            self._task.split = split_info(self._listing.files, piece)
+        for file_range in self._ranges:
+            self._task.split = split_info(self._listing.files, file_range)
             yield _FirstRecords(
-                open_piece(self._plan, self._listing.files, piece, {}, self.bad.unread, batches=batches)
+                open_file_range(self._plan, self._listing.files, file_range, {}, self.bad.unread, batches=batches)
             )
 
     def counters(self, records: int) -> dict[str, int]:

@@ -126,9 +126,6 @@ def _cluster_id_beside(token_file: Path) -> str:
         return ""
 
 
-# --- HTTP requests to daemons ----------------------------------------------------------------------------------------
-
-
 _READ_S = 5.0  # Response timeout.
 
 

@@ -173,9 +173,6 @@ def _note(status: JobStatus, index: int) -> str:
     return ", ".join(notes)
 
 
-# --- user output and results -----------------------------------------------------------------------------------------
-
-
 class UserOutput:
     """A reader that tails the stdout and stderr of the job's functions in a local cluster's logs."""
 

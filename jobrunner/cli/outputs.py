@@ -157,9 +157,6 @@ def unreadable(output: str, error: OSError) -> SpecError:
     return SpecError(f"OUTPUT: {shown_url(output)}: {shown_url(error.strerror or str(error))}")
 
 
-# --- verify ----------------------------------------------------------------------------------------------------------
-
-
 def verify(
     output: Annotated[str, typer.Argument(metavar="OUTPUT", help="Output directory or URL.", show_default=False)],
     config: ConfigOpt = None,

@@ -322,8 +322,6 @@ class _Supervisor:
             lambda: serve_worker_of(directory, number, directory.settings(), address, ready, handle_sigint=False)
         )
 
-    # --- supervision -------------------------------------------------------------------------------------------------
-
     def _supervise(self) -> None:
         """Restart dead processes until the command closes its socket or dies."""
         while True:

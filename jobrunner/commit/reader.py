@@ -234,8 +234,6 @@ def _arrow_schema(paths: list[str], options: dict[str, Any]) -> Any:
     return pyarrow.unify_schemas(schemas, promote_options="permissive")
 
 
-# --- verification against the manifest -------------------------------------------------------------------------------
-
 _READ_BYTES = 1 << 20
 
 

@@ -145,8 +145,6 @@ def check_encoding(word: str, encoding: str) -> None:
         raise SpecError(f"{word}: found {encoding!r}, allowed: a Python text encoding, such as latin-1 or cp1252")
 
 
-# --- decoding --------------------------------------------------------------------------------------------------------
-
 ENDLESS = 1 << 62  # Sentinel for an unknown size.
 _BLOCK_BYTES = 1 << 20
 _SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")

@@ -24,7 +24,7 @@ from jobrunner.errors import BadInput, JobrunnerError, SpecError, TaskError
 from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, detect_compression
 from jobrunner.formats.lazy import arrow, compression, object_reuse, pa, value_batches
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.plan_values import UNSIZED, InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
 from jobrunner.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
 from jobrunner.storage.partition_columns import file_columns
 from jobrunner.storage.urls import compression_of, is_local, shown_url
@@ -288,25 +288,25 @@ def _read_heads(
 # --- reading in a task -----------------------------------------------------------------------------------------------
 
 
-def open_piece(
+def open_file_range(
     plan: InputPlan,
     files: Sequence[InputFile],
-    piece: Piece,
+    file_range: FileRange,
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None = None,
     *,
     batches: bool = False,
     progress: Callable[[], None] | None = None,
 ) -> RecordReader:
-    """Open one piece of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
-    file = files[piece.file]
+    """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
+    file = files[file_range.file]
     context = ReadContext(
         encoding=plan.encoding, errors=plan.errors, line_bytes_max=plan.line_bytes_max, batches=batches,
         counters=counters, skip_record=skip_record if plan.bad_records != "fail" else None, progress=progress,
     )  # fmt: skip
     if file.split is not None:
         return open_split(plan.format, InputSplit(file.url, file.split), context)
-    return open_range(plan.format, ByteRange(file, piece.start, piece.start + piece.length, context))
+    return open_range(plan.format, ByteRange(file, file_range.start, file_range.start + file_range.length, context))
 
 
 def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:

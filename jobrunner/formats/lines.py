@@ -319,7 +319,6 @@ def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
         yield held
 
 
-# --- record batches ---
 # The batch size is tuned for grouping words: the groups of a larger batch do not fit in the CPU cache, and smaller
 # batches share more groups, which then have to be merged.
 

@@ -134,9 +134,6 @@ def is_built_in(format: object) -> bool:
     return _path_of(format) in _NAMES
 
 
-# --- plans -----------------------------------------------------------------------------------------------------------
-
-
 def describe_format(format: Any) -> dict[str, Any]:
     """Return the form in which a plan stores a format: {"type": name, **options}. A description is returned as is."""
     if type(format) is dict:
@@ -155,9 +152,6 @@ def load_format(format: Any) -> Any:
     if name not in BUILT_IN or not options.keys() <= set(_built_in_class(name).__struct_fields__):
         raise SpecError(f"format {format!r:.200} needs a newer version of jobrunner")
     return msgspec.convert(options, _built_in_class(name))
-
-
-# --- manifests -------------------------------------------------------------------------------------------------------
 
 
 def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:

@@ -215,13 +215,13 @@ def reducer_number(result: Any, key: Any, reducers: int) -> int:
     )
 
 
-def ready_function(function: Any, *, counted: bool = False) -> UserFunction:
+def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
     """Prepare a function for an attempt: instantiate a class, copy a callable object, or use a function as is.
 
     This runs user code.
     """
     if inspect.isroutine(function):
-        return _ready_routine(function, counted)
+        return _prepare_routine(function, counted)
     instance = function() if isinstance(function, type) else copy.deepcopy(function)
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     return UserFunction(
@@ -238,7 +238,7 @@ def ready_function(function: Any, *, counted: bool = False) -> UserFunction:
 
 
 @lru_cache(maxsize=16)
-def _ready_routine(function: Any, counted: bool) -> UserFunction:
+def _prepare_routine(function: Any, counted: bool) -> UserFunction:
     """Prepare a plain function. Cached, because inspection is slow relative to a short attempt."""
     return UserFunction(
         function_name(function),
@@ -261,9 +261,9 @@ def combiner_of(step: Any) -> Any:
     return step.reduce if isinstance(step.reduce, BuiltinReducer) else step.combine
 
 
-def ready_map(step: Any) -> UserFunction:
+def prepare_map(step: Any) -> UserFunction:
     """Prepare a step's map function. It may emit bare keys if they are only counted."""
-    return ready_function(step.map, counted=isinstance(combiner_of(step), Count))
+    return prepare_function(step.map, counted=isinstance(combiner_of(step), Count))
 
 
 def function_name(function: Any) -> str:

@@ -44,8 +44,6 @@ class KvStore:
         self.compacted = 0  # Changes up to this revision have been discarded.
         self._sorted: list[str] | None = None
 
-    # --- writing -----------------------------------------------------------------------------------------------------
-
     def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> Transacted:
         """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
@@ -136,8 +134,6 @@ class KvStore:
     def result_bytes(self, step: KeyStep) -> int:
         """Return the size of the key and value that a step would return now."""
         return len(step.key.encode()) + len(step.value) if isinstance(step, Put) else _size(self.items.get(step.key))
-
-    # --- reading -----------------------------------------------------------------------------------------------------
 
     def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> Keys:
         """Return as many items as fit in `bytes_max` (at least one), sorted by key."""

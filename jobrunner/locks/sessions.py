@@ -107,7 +107,6 @@ class SessionTable:
             self.draining.pop(directory, None)
 
 
-# --- client sessions -------------------------------------------------------------------------------------------------
 # Each request is applied at most once, however often it is retried.
 #
 #     (client, sequence, lowest) ──► cached? same response. Below `lowest`? refused. Else: apply, cache the response

@@ -81,8 +81,6 @@ class PackedWinners(Mapping[int, SealedOutput]):
     def __len__(self) -> int:
         return self._count
 
-    # --- snapshots ---------------------------------------------------------------------------------------------------
-
     def pack(self) -> msgspec.Raw:
         """Return a msgpack map from partition to output. It is a view, and must be released before the next `add`."""
         head = _map_head(self._count)

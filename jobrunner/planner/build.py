@@ -22,11 +22,11 @@ from jobrunner.spec.job import JobSpec
 from jobrunner.spec.plan_values import (
     DataHost,
     Extent,
+    FileRange,
     InputFile,
     InputPlan,
     OutputPlan,
     OutputTarget,
-    Piece,
     ShufflePlan,
 )
 from jobrunner.spec.settings import Settings
@@ -55,8 +55,8 @@ def plan_splits(
     special handling.
     """
     assert split_bytes >= 1 and files_max >= 1
-    pieces = _pieces(sizes, split_bytes, uncut)
-    return Splits.pack(_splits(pieces, split_bytes, files_max, sources or [0] * len(sizes)))
+    ranges = _file_ranges(sizes, split_bytes, uncut)
+    return Splits.pack(_splits(ranges, split_bytes, files_max, sources or [0] * len(sizes)))
 
 
 def _plan_stage_splits(
@@ -77,27 +77,29 @@ def _plan_stage_splits(
     return splits, {node.name: len(some) for node, some in zip(roots, each, strict=True)}
 
 
-def _splits(pieces: Iterable[Piece], split_bytes: int, files_max: int, sources: Sequence[int]) -> Iterator[list[Piece]]:
-    split: list[Piece] = []
+def _splits(
+    ranges: Iterable[FileRange], split_bytes: int, files_max: int, sources: Sequence[int]
+) -> Iterator[list[FileRange]]:
+    split: list[FileRange] = []
     filled = 0
-    for piece in pieces:
-        full = filled + piece.length > split_bytes or len(split) >= files_max
-        if split and (full or sources[piece.file] != sources[split[0].file]):
+    for file_range in ranges:
+        full = filled + file_range.length > split_bytes or len(split) >= files_max
+        if split and (full or sources[file_range.file] != sources[split[0].file]):
             yield split
             split, filled = [], 0
-        split.append(piece)
-        filled += piece.length
+        split.append(file_range)
+        filled += file_range.length
     yield split
 
 
-def _pieces(sizes: Sequence[int], split_bytes: int, uncut: Container[int]) -> Iterator[Piece]:
+def _file_ranges(sizes: Sequence[int], split_bytes: int, uncut: Container[int]) -> Iterator[FileRange]:
     for file, size in enumerate(sizes):
         start = 0
         while (size - start) * 10 > split_bytes * SLOP_TENTHS and file not in uncut:
-            yield Piece(file, start, split_bytes)
+            yield FileRange(file, start, split_bytes)
             start += split_bytes
         if size > start:
-            yield Piece(file, start, size - start)
+            yield FileRange(file, start, size - start)
 
 
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
@@ -399,7 +401,6 @@ def _check_bytes(*, plan_bytes: int, code_bytes: int, bytes_max: int) -> None:
         )
 
 
-# --- split locations --------------------------------------------------------------------------------------------------
 # The preferred hosts of each input split are derived from the hosts of its files' extents.
 
 Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
@@ -407,19 +408,19 @@ _TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worke
 _END = attrgetter("end")
 
 
-def hosts_of_split(pieces: Sequence[Piece], extents: Extents) -> list[DataHost]:
+def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHost]:
     """Return the hosts that store most of a split, best first. Each has more than half as many bytes as the best.
 
     A private host is returned alone, however little it stores, because it may be the only one that can run the task.
     """
     held: dict[DataHost, int] = {}
-    for piece in pieces:
-        of_file, end = extents.get(piece.file, ()), piece.start + piece.length
-        for position in range(bisect_right(of_file, piece.start, key=_END), len(of_file)):
+    for file_range in ranges:
+        of_file, end = extents.get(file_range.file, ()), file_range.start + file_range.length
+        for position in range(bisect_right(of_file, file_range.start, key=_END), len(of_file)):
             extent = of_file[position]
             if extent.start >= end:
                 break
-            size = min(end, extent.end) - max(piece.start, extent.start)
+            size = min(end, extent.end) - max(file_range.start, extent.start)
             for host in extent.hosts:
                 if host.is_private:
                     return [host]

@@ -24,10 +24,10 @@ from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
 from jobrunner.spec.plan_values import (
     CommitPlan,
+    FileRange,
     InputFile,
     InputPlan,
     OutputPlan,
-    Piece,
     PlannedFormat,
     PlanValue,
     ShufflePlan,
@@ -50,31 +50,31 @@ class Splits(PlanValue, array_like=True, frozen=True):
     length: bytes
 
     @classmethod
-    def pack(cls, splits: Iterable[list[Piece]]) -> "Splits":
+    def pack(cls, splits: Iterable[list[FileRange]]) -> "Splits":
         ends, file, start, length = array("q"), array("q"), array("q"), array("q")
         for split in splits:
-            for piece in split:
-                file.append(piece.file)
-                start.append(piece.start)
-                length.append(piece.length)
+            for file_range in split:
+                file.append(file_range.file)
+                start.append(file_range.start)
+                length.append(file_range.length)
             ends.append(len(file))
         return cls(*map(_pack_column, (ends, file, start, length)))
 
     def __len__(self) -> int:
         return len(_columns(self)[0])
 
-    def __getitem__(self, partition: int) -> list[Piece]:
+    def __getitem__(self, partition: int) -> list[FileRange]:
         """Return the byte ranges of one split. The first call decompresses all columns."""
         ends, file, start, length = _columns(self)
         first = ends[partition - 1] if partition else 0
-        return [Piece(file[row], start[row], length[row]) for row in range(first, ends[partition])]
+        return [FileRange(file[row], start[row], length[row]) for row in range(first, ends[partition])]
 
     def reading(self, first: int, end: int) -> range:
         """Return the partitions that read files `first` to `end - 1`, which must not all be empty."""
         ends, file, _, _ = _columns(self)
         return range(bisect_right(ends, bisect_left(file, first)), bisect_left(ends, bisect_left(file, end)) + 1)
 
-    def __iter__(self) -> Iterator[list[Piece]]:
+    def __iter__(self) -> Iterator[list[FileRange]]:
         return (self[partition] for partition in range(len(self)))
 
 
@@ -153,8 +153,8 @@ class JobPlan(CommitPlan, frozen=True):
 
     def source_of(self, split: int) -> int:
         """Return the index of the input that a split belongs to."""
-        pieces = self.splits[split]
-        return self.inputs[pieces[0].file].source if pieces else 0
+        ranges = self.splits[split]
+        return self.inputs[ranges[0].file].source if ranges else 0
 
     def input_of(self, file: int) -> InputPlan:
         """Return the input plan for the file with this index."""
@@ -241,7 +241,6 @@ def blob_hash(data: bytes) -> Hash:
     return Hash(hashlib.sha256(data).hexdigest())
 
 
-# --- input paths ------------------------------------------------------------------------------------------------------
 # A job's input files are grouped by directory. Workers report access, and masters track it, per group.
 
 

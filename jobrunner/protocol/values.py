@@ -167,9 +167,6 @@ class WorkerLoad(Value, frozen=True, omit_defaults=True):
     load: float = 0.0  # One-minute load average.
 
 
-# --- partition and key sizes, and splitting of skewed partitions -----------------------------------------------------
-
-
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.

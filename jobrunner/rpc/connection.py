@@ -60,8 +60,8 @@ class Handler(Protocol):
         ...
 
 
-Answer = Callable[[msgspec.Struct | JobrunnerError], None]
-FastPath = Callable[["Connection", msgspec.Struct, Answer], bool]
+Respond = Callable[[msgspec.Struct | JobrunnerError], None]
+FastPath = Callable[["Connection", msgspec.Struct, Respond], bool]
 
 
 class Peer(msgspec.Struct, frozen=True):

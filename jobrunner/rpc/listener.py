@@ -105,8 +105,6 @@ class Listener:
             self._warned_at = self._loop.time()
             logger.warning("%s", text)
 
-    # --- connections -------------------------------------------------------------------------------------------------
-
     def _accept(self) -> None:
         for _ in range(_ACCEPTS_MAX):
             try:

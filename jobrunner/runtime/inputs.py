@@ -16,7 +16,7 @@ from jobrunner.commit.registry import committer_for
 from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.inputs import RecordReader, open_piece
+from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.formats.outputs import PartWriter, writing
 from jobrunner.formats.values.batches import NoColumns, batches_of
 from jobrunner.functions.context import SharedSplit, SplitInfo, Task
@@ -29,7 +29,7 @@ from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import stopwatch
-from jobrunner.spec.plan_values import InputFile, Piece, ShufflePlan
+from jobrunner.spec.plan_values import FileRange, InputFile, ShufflePlan
 from jobrunner.storage.urls import is_local, local_path
 
 
@@ -50,43 +50,45 @@ class MapInput(Protocol):
 class Split:
     """A list of byte ranges in the job's input files."""
 
-    def __init__(self, plan: JobPlan, pieces: list[Piece], task: Task, bad: BadRecords) -> None:
-        self._plan, self._pieces, self._task, self.bad = plan, pieces, task, bad
+    def __init__(self, plan: JobPlan, ranges: list[FileRange], task: Task, bad: BadRecords) -> None:
+        self._plan, self._ranges, self._task, self.bad = plan, ranges, task, bad
         self._counters: dict[str, int] = {}
-        if files := len({piece.file for piece in pieces}):  # For setup() and close(), which have no current record.
-            whole = Piece(pieces[0].file, pieces[0].start, self.bytes)
+        if files := len(
+            {file_range.file for file_range in ranges}
+        ):  # For setup() and close(), which have no current record.
+            whole = FileRange(ranges[0].file, ranges[0].start, self.bytes)
             task.split = split_info(plan.inputs, whole) if files == 1 else SharedSplit(files)
 
     @property
     def bytes(self) -> int:
-        return sum(piece.length for piece in self._pieces if self._plan.inputs[piece.file].split is None)
+        return sum(file_range.length for file_range in self._ranges if self._plan.inputs[file_range.file].split is None)
 
     def records(self) -> Iterator[RecordReader]:
-        return self._open_pieces(batches=False)
+        return self._open_ranges(batches=False)
 
     def batches(self) -> Iterator[RecordReader]:
-        return self._open_pieces(batches=True)
+        return self._open_ranges(batches=True)
 
     def counters(self, records: int) -> dict[str, int]:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
 
-    def _open_pieces(self, *, batches: bool) -> Iterator[RecordReader]:
+    def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
         """Open each chunk, after setting `task().split` and the bad-record policy."""
         files, task = self._plan.inputs, self._task
-        for piece in self._pieces:
-            task.split = split_info(files, piece)
-            plan = self.bad.plan = self._plan.input_of(piece.file)
-            yield open_piece(
-                plan, files, piece, self._counters, self.bad.unread, batches=batches, progress=task.progress
+        for file_range in self._ranges:
+            task.split = split_info(files, file_range)
+            plan = self.bad.plan = self._plan.input_of(file_range.file)
+            yield open_file_range(
+                plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
             )
 
 
-def split_info(files: Sequence[InputFile], piece: Piece) -> SplitInfo:
+def split_info(files: Sequence[InputFile], file_range: FileRange) -> SplitInfo:
     """Return the `task().split` value for a chunk."""
-    url = files[piece.file].url
-    if files[piece.file].split is not None:
+    url = files[file_range.file].url
+    if files[file_range.file].split is not None:
         return SplitInfo(url, 0, 0)
-    return SplitInfo(local_path(url) if is_local(url) else url, piece.start, piece.length)
+    return SplitInfo(local_path(url) if is_local(url) else url, file_range.start, file_range.length)
 
 
 class StepOutput:
@@ -184,9 +186,6 @@ def _read_pairs(runs: Sequence[Run], progress: Callable[[], None]) -> Iterator[t
         for rows in run.batches():
             progress()
             yield from pairs_of(rows)
-
-
-# --- task storage ----------------------------------------------------------------------------------------------------
 
 
 class TaskStorage:

@@ -23,7 +23,7 @@ from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
-from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, ready_map
+from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, prepare_map
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -71,7 +71,7 @@ def run_map(
     try:
         records, input_digest = _open_input(run, plan, stage, task, on_fetched, storage)
         with running(task):
-            mapper = MapRunner(records, ready_map(code), task)
+            mapper = MapRunner(records, prepare_map(code), task)
             if stage.final:
                 return _map_to_output(run, plan, mapper, input_digest, storage)
             return _map_to_blocks(run, plan, stage.shuffle, code, mapper, input_digest)

@@ -67,8 +67,6 @@ def queues_toml(queues: Mapping[str, QueueSection]) -> str:
     )
 
 
-# --- notification sinks ----------------------------------------------------------------------------------------------
-
 SINKS_EXAMPLE = """\
 # Services that receive job notifications: see docs/monitoring.md. Example:
 #   [notify.oncall]

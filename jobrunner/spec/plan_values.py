@@ -36,7 +36,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True):
     split: builtins.bytes | None = None  # If set, this is no file but an opaque split, and `url` is its name.
 
 
-class Piece(PlanValue, array_like=True, frozen=True):
+class FileRange(PlanValue, array_like=True, frozen=True):
     """The byte range [start, start + length) of an input file. A record belongs to the range in which it starts."""
 
     file: int  # Index into JobPlan.inputs.

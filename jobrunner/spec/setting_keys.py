@@ -127,9 +127,6 @@ def _key(section: str, name: str, hint: Any, default: int | str) -> Key:
     return Key(section, name, kind, default, about)
 
 
-# --- error messages ---------------------------------------------------------------------------------------------------
-
-
 def nearest(path: str, right: Iterable[str]) -> str:
     """Return `; did you mean x?` for a similar key of the same section, or else the list of allowed keys."""
     section, dot, name = path.rpartition(".")
@@ -169,8 +166,6 @@ def shown_value(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
-
-# --- tables with user-chosen names: [queues.NAME] and [notify.NAME] --------------------------------------------------
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 

@@ -163,9 +163,6 @@ class CompressingWriter:
             self._file.write(self._codec.compress(held, asbytes=True))
 
 
-# --- Hadoop's formats -------------------------------------------------------------------------------------------------
-
-
 class _HadoopBlocks:
     """A reader for Hadoop's block format. Raises EOFError or ValueError for corrupt data."""
 

@@ -261,7 +261,6 @@ def read_exactly(file: BinaryIO, size: int) -> bytes:
     return b"".join(parts)
 
 
-# --- readahead ---
 # Remote files are read in byte ranges while a thread prefetches the next range.
 #
 #     read() ◄── current range ◄── next range, fetched by a thread

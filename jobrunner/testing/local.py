@@ -98,8 +98,6 @@ class LocalCluster:
             self._client = Client.from_dir(self.directory, settings=self._settings)
         return self._client
 
-    # --- state -------------------------------------------------------------------------------------------------------
-
     def status(self) -> ClusterInfo:
         """Return the state of all masters and workers."""
         return self.client.cluster()
@@ -130,8 +128,6 @@ class LocalCluster:
     def logs(self) -> str:
         """Return the tail of each master and worker log."""
         return daemons_logs(self.directory, "*-*/*.log")
-
-    # --- faults ------------------------------------------------------------------------------------------------------
 
     def kill_worker(self, number: int = 0) -> int:
         """Kill a worker and its running tasks with SIGKILL. Return its pid."""

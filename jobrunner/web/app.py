@@ -22,7 +22,6 @@ from jobrunner.web.rest import TABLE
 from jobrunner.web.routes import API, Route, StreamResult, TextResponse, from_body, from_query
 from jobrunner.web.source import Source
 
-# --- response cache --------------------------------------------------------------------------------------------------
 # Identical requests, such as those from users viewing the same job, share one response.
 #
 # A client that follows events sends the log index of the last one in the `jobrunner-index` header. A cached response
@@ -65,8 +64,6 @@ class ResponseCache:
 def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
     return result.done() and (result.cancelled() or result.exception() is not None)
 
-
-# --- app -------------------------------------------------------------------------------------------------------------
 
 BUSY_MAX = 8  # Maximum concurrent requests, to leave the master time for its other work.
 _BUSY_S = 2.0  # How long further requests wait before they are rejected.

@@ -24,7 +24,6 @@ from aiohttp import web
 from jobrunner.errors import Denied, SpecError
 from jobrunner.rpc.address import split_address
 
-# --- signed access tokens and cookies --------------------------------------------------------------------------------
 #
 #     jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
 #
@@ -99,8 +98,6 @@ def generation_key(user: str) -> str:
     """Return the key whose revision is the user's generation. The generation is 0 if the key is absent."""
     return f"jobrunner/tokens-revoked/{user}"
 
-
-# --- authorization ---------------------------------------------------------------------------------------------------
 
 READS = ("GET", "HEAD")
 JSON = "application/json"

@@ -124,7 +124,6 @@ def refuse(status: int, error: Denied | SpecError) -> web.Response:
     return response
 
 
-# --- dedicated listener ----------------------------------------------------------------------------------------------
 # Serves a FrontEnd on its own address: a master's `web.listen`, or the user's loopback for `jobrunner ui`.
 #
 # Browsers need no client certificate here, and cluster-internal RPCs are not served.

@@ -17,8 +17,6 @@ from jobrunner.web.submission import PATH, handle_submit
 from jobrunner.worker.daemon.http_server import WorkerParts
 from jobrunner.worker.daemon.master_session import measure_load
 
-# --- metrics ---------------------------------------------------------------------------------------------------------
-
 
 async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
     config, totals = parts.config, parts.totals
@@ -47,8 +45,6 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
                 {(kind,): totals.lost_inputs.get(kind, 0) for kind in LossKind}, ("kind",)),
     ]  # fmt: skip
 
-
-# --- handler ---------------------------------------------------------------------------------------------------------
 
 _KNOWN_S = 10.0  # A revoked token may still be accepted for this long.
 _RESPONSE_TIMEOUT_S = 2.0

@@ -57,8 +57,6 @@ class Source(Protocol):
         ...
 
 
-# --- attempt logs ----------------------------------------------------------------------------------------------------
-
 _WORKER_S = 2.0
 _OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 

@@ -116,9 +116,6 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     raise Unknown(f"{failures[-1]}; submitting again with id {body.id} is safe")
 
 
-# --- on the worker ---------------------------------------------------------------------------------------------------
-
-
 async def handle_submit(config: "AgentConfig", masters: tuple[str, ...], data: bytes) -> tuple[int, str]:
     """Submit a job. Return an HTTP status and the job id or error message."""
     body = msgspec.json.decode(data, type=SubmitBody)

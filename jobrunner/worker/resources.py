@@ -13,7 +13,6 @@ from jobrunner.protocol.values import Capacity
 from jobrunner.spec.settings import Settings
 from jobrunner.system import cpu_count, machine_bytes, private_bytes, recent_children
 
-# --- gpus ------------------------------------------------------------------------------------------------------------
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
@@ -53,7 +52,6 @@ def gpus_of_worker(gpus: tuple[str, ...], number: int, workers: int) -> tuple[st
     return gpus[number % workers :: workers] if workers > 1 else gpus
 
 
-# --- memory ----------------------------------------------------------------------------------------------------------
 # Enforcement of per-attempt memory limits.
 #
 #     agent, on each tick: a slot and its children are over the limit ─► WarnChild ─► slot
@@ -116,9 +114,6 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
 def tree_bytes(pid: int) -> int:
     """Return the private memory of a process and its descendants, or 0 if it has exited or the size is unknown."""
     return private_bytes(pid) + sum(map(tree_bytes, recent_children(pid)))
-
-
-# --- capacity --------------------------------------------------------------------------------------------------------
 
 
 def worker_capacity(

@@ -141,8 +141,6 @@ class Cluster:
         user = f"user{number % 20}"
         self.propose(Submit(SubmitJob(job, "scale", f"/out{number}", plan, plan, stages, 4, 0, user)))
 
-    # --- one iteration ---
-
     def turn(self) -> None:
         """Process due heartbeats and finished attempts, then tick the leader until it is idle."""
         self.now += 0.05

@@ -128,10 +128,10 @@ def get_ours(port: int, root: Path, maps: int) -> None:
 
 def get_bare(port: int, root: Path, maps: int) -> None:
     left = sum(read_index(path_of(root, number)).lengths[0] for number in range(maps))
-    piece = bytearray(1 << 18)
+    chunk = bytearray(1 << 18)
     with socket.create_connection(("127.0.0.1", port)) as connection:
         while left:
-            count = connection.recv_into(piece, min(left, len(piece)))
+            count = connection.recv_into(chunk, min(left, len(chunk)))
             assert count, "the server hung up"
             left -= count
 

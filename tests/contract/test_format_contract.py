@@ -70,9 +70,6 @@ def test_avro_example(pairs: list[tuple[str, int]], block_bytes: int) -> None:
     check_output_format(avro, pairs, expected=[{"key": key, "value": value} for key, value in pairs])
 
 
-# --- the suite detects bugs ---
-
-
 class Numbers(FileInputFormat, OutputFormat):
     """Pairs of an integer and a list of one integer, in 16 bytes each. `bug` selects a defect."""
 

@@ -23,7 +23,7 @@ from jobrunner.formats import tables
 from jobrunner.formats.arrow_ipc import Arrow
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.text import Lines, Text
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from tests.support.format_io import record_batches, record_lists
 
 
@@ -32,10 +32,10 @@ def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[An
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     borders = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts or [])})
-    pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(borders)]
+    ranges = [FileRange(0, start, end - start) for start, end in itertools.pairwise(borders)]
     words = InputPlan(shape, errors="replace", line_bytes_max=1 << 22)
-    records = [record for some in record_lists(words, files, pieces, {}) for record in some]
-    rows = [row for batch in record_batches(words, files, pieces, {}) for row in batch.to_pylist()]
+    records = [record for some in record_lists(words, files, ranges, {}) for record in some]
+    rows = [row for batch in record_batches(words, files, ranges, {}) for row in batch.to_pylist()]
     return records, rows
 
 
@@ -155,7 +155,7 @@ def test_json_lines_output_round_trips(tmp_path: Path) -> None:
     path.write_bytes(written(JsonLines(), pairs))
     words = InputPlan(JsonLines(), errors="replace", line_bytes_max=1 << 20)
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns)]
-    records = [record for some in record_lists(words, files, [Piece(0, 0, files[0].bytes)], {}) for record in some]
+    records = [record for some in record_lists(words, files, [FileRange(0, 0, files[0].bytes)], {}) for record in some]
     assert [(record["key"], record["value"]) for record in records] == pairs
 
 

@@ -24,7 +24,7 @@ from jobrunner import Csv, Job, JsonLines, Parquet, Step, batch
 from jobrunner.arrow import python_values
 from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import InputFormat
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.testing import run_inline
 from tests.support.format_io import record_batches, record_lists
 
@@ -80,11 +80,13 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *(cut % (found.st_size + 1) for cut in cuts)})
-    pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
+    ranges = [FileRange(0, start, end - start) for start, end in itertools.pairwise(ends)]
     words = InputPlan(shape, errors="surrogateescape", line_bytes_max=1 << 20)
-    records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]
+    records = [
+        record for file_range in ranges for some in record_lists(words, files, [file_range], {}) for record in some
+    ]
     expected = exactly(records)
-    batches = (some for piece in pieces for some in record_batches(words, files, [piece], {}))
+    batches = (some for file_range in ranges for some in record_batches(words, files, [file_range], {}))
     assert exactly(rows_of(batches)) == expected
 
     def report(values: Iterable[Any]) -> pa.Table:

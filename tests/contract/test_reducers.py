@@ -204,9 +204,6 @@ def test_top_k_rejects_invalid_count(count: Any) -> None:
 one_key = st.lists(st.lists(st.tuples(st.just("k"), keys), min_size=20, max_size=60), max_size=3)
 
 
-# --- sorted values ---------------------------------------------------------------------------------------------------
-
-
 @settings(max_examples=40, deadline=None)
 @given(pairs=st.lists(st.tuples(zeros | keys, zeros | keys), min_size=1, max_size=30), start=st.integers(0, 5))
 def test_composite_key_sorts_by_key_then_value_and_round_trips(pairs: Pairs, start: int) -> None:

@@ -23,7 +23,7 @@ from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.kernels.columns import concat_rows, rows_bytes
 from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, column_keys, join_rows, rows_of, table_chunks
 from jobrunner.shuffle.map_side.buffer import BadPair
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.testing import run_inline
 from tests.support.format_io import record_batches, record_lists
 from tests.support.shuffle_pipeline import collect, run, small, write
@@ -103,8 +103,8 @@ def test_tables_and_pairs_produce_same_output() -> None:
 @settings(max_examples=80, deadline=None)
 @given(made=tables(numeric))
 def test_column_encoding_matches_value_encoding(made: list[pa.Table]) -> None:
-    for piece in made[0].select(["key"]).to_batches():
-        keys = piece.column(0)
+    for file_range in made[0].select(["key"]).to_batches():
+        keys = file_range.column(0)
         if not pa.types.is_dictionary(keys.type) and not pa.types.is_large_string(keys.type):
             assert column_keys(keys).encoded.to_pylist() == encode_keys(keys.to_pylist()).to_pylist()
 
@@ -164,11 +164,11 @@ def test_invalid_table_is_rejected(given_: Any, line: str) -> None:
 # --- lines -----------------------------------------------------------------------------------------------------------
 
 
-def readers(path: Path, pieces: list[Piece], errors: str = "replace") -> tuple[Any, Any]:
+def readers(path: Path, ranges: list[FileRange], errors: str = "replace") -> tuple[Any, Any]:
     found = os.stat(path)
     files = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
     plan = InputPlan(Text(), errors=errors, line_bytes_max=1_024)
-    return record_lists(plan, files, pieces, {}), record_batches(plan, files, pieces, {})
+    return record_lists(plan, files, ranges, {}), record_batches(plan, files, ranges, {})
 
 
 @settings(max_examples=60, deadline=None)
@@ -182,7 +182,7 @@ def test_batch_reader_matches_line_reader(data: bytes, cut: int) -> None:
         path = Path(name, "in.txt")
         path.write_bytes(data)
         cut = min(cut, len(data))
-        lines, batches = readers(path, [Piece(0, 0, cut), Piece(0, cut, len(data) - cut)])
+        lines, batches = readers(path, [FileRange(0, 0, cut), FileRange(0, cut, len(data) - cut)])
         got = [line for some in batches for line in some.column("line").to_pylist()]
         assert got == [line for some in lines for line in some]
 
@@ -191,14 +191,14 @@ def test_undecodable_bytes_error_reports_position(tmp_path: Path) -> None:
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
     with pytest.raises(BadInput, match="byte 0xff at 6"):
-        list(readers(path, [Piece(0, 0, 9)], "strict")[1])
+        list(readers(path, [FileRange(0, 0, 9)], "strict")[1])
 
 
 def test_undecodable_bytes_produce_same_keys_in_batches(tmp_path: Path) -> None:
     """Otherwise one name would become two keys, depending on which kind of function read it."""
     path = tmp_path / "in.txt"
     path.write_bytes(b"good\nb\xffd\n")
-    lines, batches = readers(path, [Piece(0, 0, 9)], "surrogateescape")
+    lines, batches = readers(path, [FileRange(0, 0, 9)], "surrogateescape")
     (batch,) = batches
     assert column_keys(batch.column("line")).encoded.to_pylist() == [
         encode_key(line) for some in lines for line in some

@@ -97,7 +97,7 @@ class FakeMasters:
     """Fake masters that record all messages and advance each job through `states`, one step per request."""
 
     states: list[JobState] = field(default_factory=lambda: [JobState.RUNNING, JobState.COMMITTED])
-    told: list[Any] = field(default_factory=list)
+    received: list[Any] = field(default_factory=list)
     jobs: dict[JobId, JobStatus] = field(default_factory=dict)
     blobs: dict[str, bytes] = field(default_factory=dict)
     attempts: list[AttemptInfo] = field(default_factory=list)
@@ -106,7 +106,7 @@ class FakeMasters:
     closed: bool = False
 
     async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
-        self.told.append(message)
+        self.received.append(message)
         match message:
             case HaveBlobs(hashes=hashes):
                 return BlobsHeld([name for name in hashes if name not in self.blobs])

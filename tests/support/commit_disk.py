@@ -111,8 +111,6 @@ class CommitDisk:
             raise _error(errno.ENOENT, path)
         return node
 
-    # --- Disk interface ---
-
     def mkdir(self, path: str) -> None:
         self._count()
         parent, name = os.path.split(path)

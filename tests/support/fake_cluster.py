@@ -98,7 +98,7 @@ class FakeCluster:
                            lock_service=lock_service)  # fmt: skip
         return self.propose(Submit(submit))
 
-    def beat(self, session: SessionId) -> None:
+    def heartbeat(self, session: SessionId) -> None:
         held = [HeldAttempt(t, True, t in self.ready) for t in self.held[session]]  # type: ignore[arg-type]
         self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
 
@@ -107,7 +107,7 @@ class FakeCluster:
         if beats:
             for session in list(self.held):
                 if session in self.state.sessions.live:
-                    self.beat(session)
+                    self.heartbeat(session)
         proposals, instructs = self.leader.tick(self.state, self.now)
         for proposal in proposals:
             self.propose(proposal.command)
@@ -206,7 +206,7 @@ def finish_maps(cluster: FakeCluster) -> None:
     cluster.tick()
 
 
-def beat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:
+def heartbeat(cluster: FakeCluster, session: SessionId, run_ms: int) -> None:
     """Send a heartbeat reporting that all of a worker's attempts have run for `run_ms`."""
     held = [HeldAttempt(start.token, True, run_ms=run_ms) for start in cluster.held[session].values()]
     cluster.leader.on_heartbeat(
@@ -219,7 +219,7 @@ def run_slowly(cluster: FakeCluster, slow: SessionId, run_ms: int) -> None:
     for _ in range(3):
         for session in cluster.held:
             if session in cluster.state.sessions.live:
-                beat(cluster, session, run_ms if session == slow else 0)
+                heartbeat(cluster, session, run_ms if session == slow else 0)
         cluster.tick(beats=False)
 
 

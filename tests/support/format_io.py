@@ -3,27 +3,27 @@
 from collections.abc import Iterator, MutableMapping, Sequence
 from typing import Any
 
-from jobrunner.formats.inputs import SkipRecord, open_piece
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.formats.inputs import SkipRecord, open_file_range
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 
 
 def record_lists(
     plan: InputPlan,
     files: Sequence[InputFile],
-    pieces: Sequence[Piece],
+    ranges: Sequence[FileRange],
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None = None,
 ) -> Iterator[list[Any]]:
-    for piece in pieces:
-        yield from open_piece(plan, files, piece, counters, skip_record)
+    for file_range in ranges:
+        yield from open_file_range(plan, files, file_range, counters, skip_record)
 
 
 def record_batches(
     plan: InputPlan,
     files: Sequence[InputFile],
-    pieces: Sequence[Piece],
+    ranges: Sequence[FileRange],
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None = None,
 ) -> Iterator[Any]:
-    for piece in pieces:
-        yield from open_piece(plan, files, piece, counters, skip_record, batches=True).batches()
+    for file_range in ranges:
+        yield from open_file_range(plan, files, file_range, counters, skip_record, batches=True).batches()

@@ -30,13 +30,13 @@ class LockCluster(FakeCluster):
     def acquire(self, client: ClientId, sequence: int = 1, name: str = "x", *, delay: int = 0) -> Any:
         return self.propose(RunOperation(client, sequence, 1, Acquire(name, False, True, delay)))
 
-    def ticks(self, seconds: float, *, beat: ClientId | None = None) -> None:
+    def ticks(self, seconds: float, *, heartbeat: ClientId | None = None) -> None:
         """Advance time in ticks, applying the leader's proposals."""
         end = self.now + seconds
         while self.now < end:
             self.now = round(self.now + 0.1, 3)
-            if beat is not None:
-                self.leader.lock_timers.renew(self.state.service, beat, self.now)
+            if heartbeat is not None:
+                self.leader.lock_timers.renew(self.state.service, heartbeat, self.now)
             for proposal in self.leader.tick(self.state, self.now)[0]:
                 self.propose(proposal.command)
                 self.leader.settled(proposal.key)
@@ -77,7 +77,7 @@ class MasterStub:
     def wake(self) -> None:
         pass
 
-    async def ask(self, message: Any) -> Any:
+    async def send(self, message: Any) -> Any:
         return await self.requests.handle(message)
 
 

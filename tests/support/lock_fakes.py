@@ -32,7 +32,7 @@ class LockHarness:
         self.check()
         return client
 
-    def ask(self, client: ClientId, operation: object, *, sequence: int = 0, lowest: int = 1) -> AnyOutcome:
+    def send(self, client: ClientId, operation: object, *, sequence: int = 0, lowest: int = 1) -> AnyOutcome:
         """Send a request through the wire format. Responses are retained unless `lowest` acknowledges them."""
         if not sequence:
             self.numbers[client] += 1
@@ -45,11 +45,11 @@ class LockHarness:
 
     def lock(self, client: ClientId, name: str = "x", *, shared: bool = False, wait: bool = True, delay: int = 0):  # type: ignore[no-untyped-def]
         """Request a lock and return (ticket, outcome)."""
-        outcome = self.ask(client, Acquire(name, shared, wait, delay))
+        outcome = self.send(client, Acquire(name, shared, wait, delay))
         return self.numbers[client], outcome
 
     def unlock(self, client: ClientId, ticket: int, name: str = "x") -> AnyOutcome:
-        return self.ask(client, Release(name, ticket))
+        return self.send(client, Release(name, ticket))
 
     def end(self, client: ClientId, *, failed: bool = True) -> bool:
         ended = self.service.end(client, 0, failed=failed)

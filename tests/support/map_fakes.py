@@ -7,10 +7,10 @@ from typing import Any
 
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.text import Text
-from jobrunner.functions.user_function import ready_function
+from jobrunner.functions.user_function import prepare_function
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 
 
 def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
@@ -20,5 +20,5 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
     plan: Any = SimpleNamespace(inputs=[file], input_of=lambda _: words)
     task = task or SimpleNamespace(clock=time.monotonic, progress=lambda: None, split=None, counted=dict)
-    pieces = [Piece(0, 0, size // 2), Piece(0, size // 2, size - size // 2)]
-    return MapRunner(Split(plan, pieces, task, BadRecords(words)), ready_function(function), task)
+    ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]
+    return MapRunner(Split(plan, ranges, task, BadRecords(words)), prepare_function(function), task)

@@ -19,12 +19,12 @@ TOKEN = "the-token"
 MEMBER = "a" * 32
 
 
-class Ask(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class EchoRequest(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     text: str
     data: bytes = b""
 
 
-class Answer(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class EchoResponse(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     text: str
     data: bytes = b""
 
@@ -34,7 +34,7 @@ class LeaderPush(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=Tr
     address: str
 
 
-_decoder = msgspec.msgpack.Decoder(Ask | Answer | LeaderPush)
+_decoder = msgspec.msgpack.Decoder(EchoRequest | EchoResponse | LeaderPush)
 decode: Callable[[bytes], msgspec.Struct] = _decoder.decode
 
 SETTINGS = Settings(
@@ -59,7 +59,7 @@ class Recorder:
         return decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        assert isinstance(message, Ask)
+        assert isinstance(message, EchoRequest)
         self.asked.append(message.text)
         if message.text == "wait":
             try:
@@ -70,10 +70,10 @@ class Recorder:
         if message.text == "bug":
             raise ZeroDivisionError("a bug of the handler")
         if message.text == "large":
-            return Answer("large", bytes(100_000))
+            return EchoResponse("large", bytes(100_000))
         if message.text == "fill":
-            return Answer("fill", bytes(60_000))
-        return Answer(message.text.upper(), message.data)
+            return EchoResponse("fill", bytes(60_000))
+        return EchoResponse(message.text.upper(), message.data)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
         self.pushed.append((peer, message))

@@ -49,7 +49,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
-from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings
 from jobrunner.worker.daemon.agent import Agent
 from jobrunner.worker.directory import AgentConfig
@@ -119,7 +119,7 @@ class FakeJob:
             code=blob_hash(self.code),
             params=params or {},
             inputs=inputs,
-            splits=Splits.pack([Piece(number, 0, file.bytes)] for number, file in enumerate(inputs)),
+            splits=Splits.pack([FileRange(number, 0, file.bytes)] for number, file in enumerate(inputs)),
             stages=[StagePlan(*msgspec.structs.astuple(stage), step=0, shuffle=shuffle) for stage in stages],
             sources=(InputPlan(Text(), errors="replace", line_bytes_max=1 << 20),),
             output=OutputPlan(str(self.output), "error", Text(), ".txt"),
@@ -220,8 +220,6 @@ class FakeMaster:
             lambda: [report for report in self.ended if report.token == start.token], f"the end of {start.attempt}"
         )
         return found[0]
-
-    # --- RpcServer handler ---
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         return self._decoder.decode(body)

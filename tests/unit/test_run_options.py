@@ -118,7 +118,7 @@ def test_one_declaration_adds_option_to_python_and_command_line() -> None:
 @pytest.mark.parametrize(("words", "name"), [((), "wordcount"), (("--name", "nightly"), "nightly")])
 def test_job_name_defaults_to_file_name(masters: FakeMasters, words: tuple[str, ...], name: str) -> None:  # noqa: F811
     invoke("submit", "wordcount.py", "in.txt", "--output", "out", *words)
-    assert [message.name for message in masters.told if isinstance(message, SubmitJob)] == [name]
+    assert [message.name for message in masters.received if isinstance(message, SubmitJob)] == [name]
 
 
 def test_unknown_or_missing_option_is_type_error() -> None:

@@ -98,9 +98,6 @@ def _directory_of(job: JobDefinition) -> str | None:
     return os.path.dirname(os.path.abspath(file)) if os.path.isfile(file) else None
 
 
-# --- requirements: Python packages that the workers install -----------------------------------------------------------
-
-
 def read_requirements(job: JobDefinition) -> Requirements:
     """Read `Job.requirements`, following `-r` includes.
 

@@ -86,8 +86,6 @@ class Autoscaler:
         self._thread.join(_CONNECT_S)
         self._request_nodes([])
 
-    # --- the thread --------------------------------------------------------------------------------------------------
-
     def _run(self) -> None:
         while not is_bootstrapped(read_files(self._home)):
             if files := files_of_others(self._spec):

@@ -144,7 +144,6 @@ def first_line(error: BaseException) -> str:
     return str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
 
 
-# --- Ray's private API ------------------------------------------------------------------------------------------------
 # Ray has no public equivalent of these. Keep every use of `ray._private` in this section.
 
 

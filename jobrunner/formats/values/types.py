@@ -250,7 +250,6 @@ _BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 )  # fmt: skip
 
 
-# --- recording and restoring types ---
 # Most formats lose types, so a writer records the column types of its pairs and readers use them to restore the
 # original values. If the same text could represent two different values, the type is "mixed" and readers refuse to
 # guess.

@@ -64,8 +64,6 @@ class Roster:
         self._unknown_peers: dict[MemberId, tuple[str, int]] = {}  # Address, and number of connections.
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
 
-    # --- log and connection events ---
-
     def on_members(self, members: Members) -> None:
         """Adopt the membership from the log."""
         if members.voters:
@@ -104,8 +102,6 @@ class Roster:
         unknown = {member: address for member, (address, _) in self._unknown_peers.items()}
         self._links.set_members(unknown | {member: peer.address for member, peer in self.peers.items()})
 
-    # --- lookups ---
-
     @property
     def own_address(self) -> str:
         peer = self.peers.get(self._config.member)
@@ -135,8 +131,6 @@ class Roster:
             if one.id == master_id and one.votes:
                 return MemberId(one.member)
         raise Refused(f"master {master_id} is not a voter")
-
-    # --- member status ---
 
     async def infos(self, own: MasterInfo) -> list[MasterInfo]:
         """Return the status of all members, sorted by id. Unresponsive ones are "down", with their last known pid."""

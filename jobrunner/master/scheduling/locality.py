@@ -79,7 +79,6 @@ def _main_holder(sources: list[Stage]) -> SessionId:
     return SessionId(most if most and 2 * held[most] > sum(held.values()) else 0)
 
 
-# --- data-local maps --------------------------------------------------------------------------------------------------
 # Once the scheduler has picked a job whose input splits have locations, a map and a worker are chosen as follows:
 #
 # 1. Previously failed maps go first, so that a buggy job fails early.

@@ -20,8 +20,8 @@ from jobrunner.clock import update_median
 from jobrunner.ids import SessionId
 
 SLOWDOWN_MAX = 3.0
-FAULTS_MAX = 3.0
-_FAULT_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
+FAILURES_MAX = 3.0
+_FAILURE_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
 _DOUBLED_MAX = 4
 
 
@@ -83,13 +83,11 @@ class WorkerHealth:
         for id in list(self._reasons)[self._workers // 3 :]:
             self._end(id)
 
-    # --- observations -------------------------------------------------------------------------------------------------
-
     def finished(self, session: SessionId, slowdown: float, now: float) -> None:
         """Record an attempt's duration relative to the typical one."""
         record = self._records.setdefault(session, WorkerRecord())
         record.slowdown = min(SLOWDOWN_MAX, update_median(record.slowdown, slowdown))
-        record.faults *= 1 - _FAULT_DECAY
+        record.faults *= 1 - _FAILURE_DECAY
         if record.slowdown >= SLOWDOWN_MAX:
             self._avoid(session, record, "tasks run several times slower than on other workers", now)
 
@@ -103,7 +101,7 @@ class WorkerHealth:
         """Record that a task succeeded on another worker after failing on this one."""
         record = self._records.setdefault(session, WorkerRecord())
         record.faults += 1
-        if record.faults >= FAULTS_MAX:
+        if record.faults >= FAILURES_MAX:
             self._avoid(session, record, f"tasks fail on it but succeed elsewhere, such as {task}", now)
 
     def unreachable(self, session: SessionId, reason: str, now: float) -> None:

@@ -33,7 +33,6 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
     await sender.run()
 
 
-# --- external locks --------------------------------------------------------------------------------------------------
 # The leader runs one LockHolder per lock service, and records their reports in the log.
 #
 # state.external_locks ─► LockHolder thread ─► report ─► changes only ─► RecordExternalLock ─► state.external_locks

@@ -52,7 +52,7 @@ _ENVELOPE_BYTES = 256  # Maximum size of a response, excluding its items.
 
 Ticket = tuple[ClientId, int]
 Handler = Callable[[Any], Awaitable[msgspec.Struct]]
-Answer = Callable[[msgspec.Struct | JobrunnerError], None]
+Respond = Callable[[msgspec.Struct | JobrunnerError], None]
 Submit = Callable[[RunOperation, Callable[[object], None]], None]
 
 
@@ -256,7 +256,7 @@ class LockRequests:
                     future.set_exception(NotLeader("this master is no longer the leader", leader=leader))
 
 
-def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
+def begin(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:
     """Handle a client operation on the fast path, which avoids the cost of an asyncio task.
 
     Return False, and do nothing, for other requests and for multi-step transactions. `submit(command, done)` proposes a
@@ -270,14 +270,14 @@ def begin(message: msgspec.Struct, submit: Submit, answer: Answer) -> bool:
 
     def done(outcome: Any) -> None:
         try:
-            answer(outcome if isinstance(outcome, JobrunnerError) else _to_response(outcome))
+            respond(outcome if isinstance(outcome, JobrunnerError) else _to_response(outcome))
         except Refused as refusal:
-            answer(refusal)
+            respond(refusal)
 
     try:
         submit(_operation(message), done)
     except NotLeader as error:
-        answer(error)
+        respond(error)
     return True
 
 

@@ -72,7 +72,7 @@ from jobrunner.raft.core.messages import Member
 from jobrunner.raft.driver import Driver, complete_future
 from jobrunner.raft.storage.store import Store
 from jobrunner.rpc.address import split_address
-from jobrunner.rpc.connection import Answer, Connection
+from jobrunner.rpc.connection import Connection, Respond
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
 from jobrunner.rpc.peers import PeerLinks
 from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
@@ -459,8 +459,8 @@ class MasterServer:
         controller = self.leading()
         return encode_entry(CommandEntry(min(LEVEL, self.state.level), self.wall_ms(), controller.epoch, command))
 
-    def _begin(self, peer: Connection, message: msgspec.Struct, answer: Answer) -> bool:
-        return begin(message, lambda command, done: self._driver.submit(self._entry(command), done), answer)
+    def _begin(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
+        return begin(message, lambda command, done: self._driver.submit(self._entry(command), done), respond)
 
     async def barrier(self) -> None:
         self.leading()

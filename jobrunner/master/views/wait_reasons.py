@@ -116,9 +116,6 @@ def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
     return WaitReason(f"the lock {lock.name} at {lock.lock_service}{detail and ', '}{detail}", lock.since_ms)
 
 
-# --- commit tasks ----------------------------------------------------------------------------------------------------
-
-
 def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:
     stage = job.commit_stages[StageName(due.value)]
     if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
@@ -135,9 +132,6 @@ def _failures(job: JobRecord, stage: Stage) -> str:
     failed = (one for one in reversed(job.unsuccessful) if one.attempt.stage == stage.spec.name)
     message = next((" ".join(one.message.split())[:_MESSAGE_CHARS_MAX] for one in failed), "")
     return f", which has failed {count} time{'s' if count > 1 else ''} and is being retried: {message}"
-
-
-# --- map and reduce tasks --------------------------------------------------------------------------------------------
 
 
 def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> bool:

@@ -54,9 +54,6 @@ def _request_after(me: MemberState, index: int, term: int) -> PreVoteRequest:
     return PreVoteRequest(me.term + 1, index, term, me.incoming.index, len(me.incoming.data))
 
 
-# --- donor ---
-
-
 def reject_with_missing_data(me: MemberState, request: PreVoteRequest) -> PreVoteReply:
     """Reject the pre-vote of a lagging member, attaching the data after the last entry that both logs may share."""
     log = me.log
@@ -71,9 +68,6 @@ def reject_with_missing_data(me: MemberState, request: PreVoteRequest) -> PreVot
         offset = request.offset if request.snapshot_index == me.snapshot.index else 0
         missing = read_chunk(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_chunk_bytes)
     return PreVoteReply(request.term, False, missing, log.last_index, log.last_term)
-
-
-# --- requester ---
 
 
 def record_donor(me: MemberState, sender: MemberId, request: PreVoteRequest) -> None:

@@ -104,9 +104,6 @@ class RaftUsage(msgspec.Struct, frozen=True):
     sync_times: DurationCounts
 
 
-# --- settings (a separate class keeps Raft independent of the configuration package) ---------------------------------
-
-
 class RaftSettings(msgspec.Struct, frozen=True):
     heartbeat_ms: int = 50
     election_ms: int = 500  # Minimum election timeout. The maximum is twice this.

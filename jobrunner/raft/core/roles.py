@@ -11,7 +11,6 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.core.messages import Member
 from jobrunner.raft.core.progress import Progress
 
-# --- ReadIndex -------------------------------------------------------------------------------------------------------
 # Linearizable reads without a log entry: a quorum confirms that the leader is still current.
 #
 # A read waits for a heartbeat round that starts after its arrival, and uses the commit index at that point. The leader
@@ -58,9 +57,6 @@ class ReadIndexQueue(msgspec.Struct):
             _, index, numbers = self._in_flight.popleft()
             done += [ReadReady(number, index) for number in numbers]
         return done
-
-
-# --- roles -----------------------------------------------------------------------------------------------------------
 
 
 class Follower(msgspec.Struct):

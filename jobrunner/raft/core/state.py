@@ -65,8 +65,6 @@ class MemberState:
         alone = list(self.voters) == [member]
         self.role: Role = Follower(0 if alone else self.election_deadline())
 
-    # --- membership ---
-
     @property
     def membership(self) -> Membership:
         """The latest configuration in the log. It takes effect before it is committed."""
@@ -123,8 +121,6 @@ class MemberState:
             return self.term, min(role.progress[member].match, self.commit_index)
         return self._acknowledged.get(member, (0, 0))
 
-    # --- messages ---
-
     def send(self, to: MemberId, message: Message) -> None:
         """Queue a message to be sent immediately."""
         self.send_now.append(Send(to, message))
@@ -132,8 +128,6 @@ class MemberState:
     def send_after_save(self, to: MemberId, message: Message) -> None:
         """Queue a message to be sent once the current state is durable."""
         self.after_persist.append(Send(to, message))
-
-    # --- time and disk ---
 
     @property
     def installing(self) -> bool:

@@ -191,9 +191,6 @@ def _frame_follows(data: bytes, offset: int, header: SegmentHeader) -> bool:
     return False
 
 
-# --- open segment and frame index ------------------------------------------------------------------------------------
-
-
 PREALLOCATED_BYTES = 65_536  # Zeros appended when a frame exceeds the preallocated space.
 
 

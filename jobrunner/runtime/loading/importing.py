@@ -29,7 +29,6 @@ from jobrunner.planner.code_bundle import Bundle, ModuleSource
 from jobrunner.protocol.values import WARNING_PREFIX
 from jobrunner.runtime.random_numbers import importing_in_task
 
-# --- import guard ----------------------------------------------------------------------------------------------------
 # Prevents a worker's import from repeating side effects that must happen only once, in the submitter. At its top level,
 # a script may submit a job, delete its output directory or write its input.
 
@@ -103,8 +102,6 @@ def _holds_data(path: str) -> bool:
     is_data = stat.S_ISDIR(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
     return is_data and path not in _created and not path.endswith(".pyc")
 
-
-# --- bundle importer -------------------------------------------------------------------------------------------------
 
 _WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
 _ON_ERROR = "__jobrunner_skip__"

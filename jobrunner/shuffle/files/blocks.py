@@ -253,7 +253,6 @@ def _offer(root: Path, path: Path) -> BlockOffer | None:
     )  # fmt: skip
 
 
-# --- block protocol ---
 # A reducer fetches map output from another worker's agent with `POST /blocks`.
 #
 #     request:   BlocksRequest as msgpack

@@ -310,9 +310,6 @@ def _ends(column: Any) -> Any:
     return offsets[1:] - offsets[0]
 
 
-# --- decoded columns, for writers that accept columns ---
-
-
 _NONE, _STR, _BYTES = 0x01, 0x06, 0x07
 
 

@@ -22,7 +22,7 @@ import pyarrow as pa
 from jobrunner.arrow import number_column, numbers_of
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import normalize_key
-from jobrunner.functions.user_function import BadResult, ready_function, reducer_number
+from jobrunner.functions.user_function import BadResult, prepare_function, reducer_number
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
 
@@ -98,7 +98,7 @@ class PartitionFunction:
     """The user's partition function, for one attempt."""
 
     def __init__(self, function: Any, reducers: int) -> None:
-        self._function = ready_function(function)
+        self._function = prepare_function(function)
         self._reducers = reducers
         self._take_nothing("setup()", self._function.opening())
 
@@ -201,7 +201,6 @@ def _hash_values(values: Any) -> Words:
     return _mix((np.where(nans, _NAN, bits) if nans.any() else bits) + _M1)
 
 
-# --- heavy hitters ---
 # The most frequent keys are estimated by sampling, and `status` reports them when a partition is skewed.
 #
 # Each full buffer contributes up to a few thousand rows. They are spread evenly but with jitter, because the data may

@@ -75,12 +75,12 @@ def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tup
     if names not in wanted_names:
         allowed = "key and optionally value" if keys_only else "key and value"
         raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
-    for piece in table.to_batches() if isinstance(table, pa.Table) else [table]:
-        if not len(piece):
+    for chunk in table.to_batches() if isinstance(table, pa.Table) else [table]:
+        if not len(chunk):
             continue
-        rows_max = max(1, bytes_max * len(piece) // (piece.nbytes + 1))
-        for start in range(0, len(piece), rows_max):
-            some = piece.slice(start, rows_max)
+        rows_max = max(1, bytes_max * len(chunk) // (chunk.nbytes + 1))
+        for start in range(0, len(chunk), rows_max):
+            some = chunk.slice(start, rows_max)
             yield _plain(some.column("key")), None if keys_only else _plain(some.column("value"))
 
 

@@ -25,7 +25,7 @@ from jobrunner.arrow import binary_scalar, number_column
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK
-from jobrunner.functions.user_function import BadPair, ready_function
+from jobrunner.functions.user_function import BadPair, prepare_function
 from jobrunner.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
 from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
 from jobrunner.shuffle.kernels.groups import Groups, sorted_values
@@ -205,7 +205,7 @@ class FunctionCombiner(NoCombiner):
     def __init__(self, buffer: PairBuffer, function: Any, bytes_max: int, *, sorts_values: bool) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
         self._groups = GroupBuffer(bytes_max)
-        self._function, self._sorts_values = ready_function(function), sorts_values
+        self._function, self._sorts_values = prepare_function(function), sorts_values
         self._rows_in = self._rows_out = 0
 
     @property

@@ -199,9 +199,6 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
         fetch.lost[number] = Lost(LossKind.CORRUPT, str(error))
 
 
-# --- remote map output ---
-
-
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF_S, _BACKOFF_S_MAX = 0.05, 1.0

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
-from jobrunner.functions.user_function import ready_function
+from jobrunner.functions.user_function import prepare_function
 from jobrunner.shuffle.files.merge import fold_batches, merge_all, sort_group
 from jobrunner.shuffle.files.runs import Run
 from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, keys_of, rows_bytes, values_list
@@ -31,7 +31,7 @@ def reduce_partition(
     """
     if isinstance(reducer, BuiltinReducer):
         return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
-    function = ready_function(reducer)
+    function = prepare_function(reducer)
     sorter = partial(sort_group, limits, scratch) if limits.sort_values else None
     return function.around((groups or Groups()).apply(function, merge_all(runs, limits, scratch), sorter))
 

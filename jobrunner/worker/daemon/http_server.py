@@ -31,7 +31,6 @@ from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import REPLAY_FILES, STREAMS, LogRead, LogStore, read_log, read_replay_file
 
-# --- totals ----------------------------------------------------------------------------------------------------------
 # Cumulative metrics since the worker started.
 
 
@@ -58,8 +57,6 @@ class WorkerTotals:
                     name = name.removeprefix(PREFIX)
                     self.phases[name] = self.phases.get(name, 0) + count
 
-
-# --- http server -----------------------------------------------------------------------------------------------------
 
 logger = logging.getLogger(__name__)
 

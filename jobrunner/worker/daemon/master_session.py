@@ -313,8 +313,6 @@ class MasterSession:
                 return response
 
 
-# --- host load -------------------------------------------------------------------------------------------------------
-
 _PAUSE_S = 5.0  # Interval between measurements.
 
 

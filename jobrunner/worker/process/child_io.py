@@ -171,9 +171,6 @@ class AttemptQueue:
             self._loop.remove_writer(self._ours.fileno())
 
 
-# --- stdout and stderr -----------------------------------------------------------------------------------------------
-
-
 class LogPipe:
     """The read end of a child's stdout or stderr."""
 

@@ -81,7 +81,6 @@ class ProgressTicker:
                     self._progress()
 
 
-# --- access checks ---------------------------------------------------------------------------------------------------
 # Slots check that this host can access a job's paths, before an attempt and after a failure.
 #
 # Path 0 is the output, and path N is `plan.input_paths[N - 1]`. The committer verifies access to the output. For an
@@ -108,7 +107,11 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = plan.find_stage(start.attempt.stage)
-    files = [piece.file for piece in plan.splits[plan.split_of(start.attempt)]] if spec and spec.reads_splits else []
+    files = (
+        [file_range.file for file_range in plan.splits[plan.split_of(start.attempt)]]
+        if spec and spec.reads_splits
+        else []
+    )
     files = [file for file in files if plan.inputs[file].split is None]
     if isinstance(error, InputChanged):
         changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]

@@ -222,9 +222,6 @@ def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Faile
     )  # fmt: skip
 
 
-# --- warm-up ---------------------------------------------------------------------------------------------------------
-
-
 def warm_up(directory: str) -> None:
     """Run a small word count in a spare slot, so that the job's first attempt starts faster.
 

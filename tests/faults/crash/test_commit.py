@@ -189,9 +189,6 @@ def test_python_reducer_uses_same_commit_path(field: Testbed) -> None:
     assert field.faults.fired("commit.attempt.written")
 
 
-# --- helpers ----------------------------------------------------------------------------------------------------------
-
-
 def is_alone(output: Path) -> bool:
     return not [path for path in output.parent.iterdir() if ".jr-" in path.name]
 

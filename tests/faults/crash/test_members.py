@@ -252,9 +252,6 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
         assert maps.attempts["started"] == maps.tasks, "map output on the workers' disks was not taken again"
 
 
-# --- helpers ----------------------------------------------------------------------------------------------------------
-
-
 @contextmanager
 def cluster_of(
     tmp_path: Path, settings: dict[str, int], *, workers: int = 1, directory: Path | None = None

@@ -289,8 +289,6 @@ class Campaign:
             raise error
         return True
 
-    # --- views -------------------------------------------------------------------------------------------------------
-
     async def _ask(self, message: Any) -> Any:
         return through_wire(await self.master.requests.handle(message), to_master=False)
 
@@ -306,7 +304,7 @@ class Campaign:
         with contextlib.suppress(*() if known else (JobrunnerError,)):
             answer = await route.handler(source, parameters, Caller(WebRole.OPERATE))
             if isinstance(answer, TextResponse):
-                assert isinstance(answer.body, bytes) or [piece async for piece in answer.body]
+                assert isinstance(answer.body, bytes) or [chunk async for chunk in answer.body]
             elif not isinstance(answer, StreamResult):
                 msgspec.json.encode(answer)
 

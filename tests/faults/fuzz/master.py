@@ -113,8 +113,6 @@ class FuzzedMaster:
         assert encode_state(self.replica) == snapshot, "the snapshot does not restore the state"
         assert state_hash(self.replica) == hashed, "the restored state has another hash"
 
-    # --- interface for Requests --------------------------------------------------------------------------------------
-
     def now(self) -> float:
         return self.seconds
 

@@ -99,8 +99,6 @@ class Host:
     def is_up(self) -> bool:
         return self._init is not None
 
-    # --- commands ---
-
     def popen(self, argv: Sequence[str], *, env: Mapping[str, str] = {}, **options: object) -> "subprocess.Popen[str]":
         """Start a program on this host, in /tmp/home. `options` are those of Popen."""
         assert self._init is not None, f"{self.name} is off"
@@ -120,8 +118,6 @@ class Host:
         stdout, stderr = process.communicate(timeout=COMMAND_TIMEOUT_S)
         assert not (check and process.returncode), f"{self.name}: {command}: {process.returncode}\n{stdout}{stderr}"
         return subprocess.CompletedProcess(argv, process.returncode, stdout, stderr)
-
-    # --- faults ---
 
     def mount(self) -> None:
         """Mount the shared directory, including for running processes."""
@@ -162,8 +158,6 @@ class Host:
             f"peer name eth0 address {mac} netns {self._init.pid}"
         )
         self.run(f"ip address add {self.address}/24 dev eth0; ip link set dev eth0 up")
-
-    # --- the disk ---
 
     def _install(self) -> None:
         for name in (*_PRIVATE, "tmp/home", "etc/systemd/system", SHARED, f"{_MACHINE}/etc", f"{_MACHINE}/shared"):

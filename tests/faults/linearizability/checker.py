@@ -89,9 +89,6 @@ def check(model: Model, history: Iterable[Operation], *, steps_max: int = STEPS_
     return len(by_key)
 
 
-# --- search ----------------------------------------------------------------------------------------------------------
-
-
 class _Events:
     """Calls and returns in time order, as a doubly linked list that supports removing and restoring operations.
 
@@ -165,9 +162,6 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
         events.put_back(number)
         event = events.after[2 * number]
     raise Undecided(f"{len(operations)} operations on {operations[0].key}: given up after {steps_max} steps")
-
-
-# --- shrinking -------------------------------------------------------------------------------------------------------
 
 
 def smallest(model: Model, operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> list[Operation]:

@@ -47,8 +47,6 @@ class World:
     started: int = 0
     waited: int = 0  # Lock waiters observed to keep their queue position.
 
-    # --- masters -----------------------------------------------------------------------------------------------------
-
     def infos(self) -> list[MasterInfo]:
         """Return the status of each responding master, bypassing the proxy."""
         found = []
@@ -101,8 +99,6 @@ class World:
             daemon = cluster.master(master_id)
             daemon.pid, daemon.started = process.pid, process_started(process.pid)
             cluster.write()
-
-    # --- clients -----------------------------------------------------------------------------------------------------
 
     def start_client(self) -> str:
         name = f"c{self.started}"

@@ -151,9 +151,6 @@ def test_revoking_token_signs_out_browsers(browser: Browser, cluster: LocalClust
             pass
 
 
-# --- clusters with mutual TLS, where browsers have no client certificate ---------------------------------------------
-
-
 @pytest.fixture(scope="module")
 def closed_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("closed")

@@ -33,7 +33,7 @@ from jobrunner.functions.keys import UnsupportedKey, encode_key
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import merge_schemas
-from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
 from tests.support.commit_fixtures import make_commit
 from tests.support.format_io import record_lists
 
@@ -91,10 +91,10 @@ def read_again(directory: Path, shape: InputFormat) -> list[Any]:
     """Return the records that a map function receives when this output is its input."""
     paths = sorted(directory.glob("part-*"))
     files = [InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
-    pieces = [Piece(number, 0, file.bytes) for number, file in enumerate(files)]
+    ranges = [FileRange(number, 0, file.bytes) for number, file in enumerate(files)]
     return [
         row
-        for some in record_lists(InputPlan(shape, errors="strict", line_bytes_max=1 << 20), files, pieces, {})
+        for some in record_lists(InputPlan(shape, errors="strict", line_bytes_max=1 << 20), files, ranges, {})
         for row in some
     ]
 

@@ -106,8 +106,6 @@ class RayCluster:
         if (self.directory / "cluster.json").exists():
             self.run("cluster", "down")
 
-    # --- inspection --------------------------------------------------------------------------------------------------
-
     def status(self) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self.run("cluster", "status", "--json").stdout)
         return found
@@ -156,8 +154,6 @@ class RayCluster:
 
     def logs(self) -> str:
         return daemons_logs(self.home, "nodes/*/*/*-*/*.log")
-
-    # --- jobs --------------------------------------------------------------------------------------------------------
 
     def submit(self, *hold: str) -> "Run":
         self._jobs += 1

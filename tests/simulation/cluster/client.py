@@ -204,20 +204,20 @@ class SimClient(Actor):
         if crc32(b"blobs" + job.id.encode()) % 2:
             self._submit(job, {blob_hash(data): data for data in job.blobs})
             return
-        pieces: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
+        messages: list[msgspec.Struct] = [HaveBlobs([blob_hash(CODE), blob_hash(job.plan)])]
         for data in job.blobs:
             cut = len(data) // 2
-            pieces += [
+            messages += [
                 PutBlob(blob_hash(data), 0, len(data), data[:cut]),
                 PutBlob(blob_hash(data), cut, len(data), data[cut:]),
             ]
-        self._send(job, pieces)
+        self._send(job, messages)
 
-    def _send(self, job: SimJob, pieces: list[msgspec.Struct]) -> None:
-        if not pieces:
+    def _send(self, job: SimJob, messages: list[msgspec.Struct]) -> None:
+        if not messages:
             self._submit(job, {})
             return
-        self._ask(pieces[0], lambda answer: self._send(job, pieces[1:]), lambda error: self._put_later(job))
+        self._ask(messages[0], lambda answer: self._send(job, messages[1:]), lambda error: self._put_later(job))
 
     def _submit(self, job: SimJob, blobs: dict[Hash, bytes]) -> None:
         submit = SubmitWithBlobs(job.submit(self.world.wall_ms(self.name)), blobs)

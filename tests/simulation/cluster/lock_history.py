@@ -52,8 +52,6 @@ class LockHistory:
         self._closed: dict[str, tuple[int, Token]] = {}  # End of the lock delay, and the failed holder's token.
         self._before = _Before({}, {}, 0, "")
 
-    # --- the log -----------------------------------------------------------------------------------------------------
-
     def before(self, state: MasterState) -> None:
         """Capture the state before the latest entry is applied."""
         names = state.service.names
@@ -145,8 +143,6 @@ class LockHistory:
         self._changes += kept
         self._items[self.revision] = sorted(keys.items.values(), key=lambda item: item.key)
 
-    # --- responses to clients ----------------------------------------------------------------------------------------
-
     def answered(self, client: ClientId, sequence: int, outcome: AnyOutcome) -> None:
         known = self._outcomes.get((client, sequence))
         if known is None or reword(known) != repr(outcome):
@@ -167,8 +163,6 @@ class LockHistory:
             raise Broken(f"{who} watches {revision} to {answer.next} and sees {answer.changes}, there were {there}")
         if there:
             self._world.mark("changes watched")
-
-    # --- clients' local views ----------------------------------------------------------------------------------------
 
     def believes(self, user: LockUser, held: Held) -> None:
         """Check a grant that a client received under a valid lease."""

@@ -21,12 +21,12 @@ WANTED: dict[str, tuple[NotificationEvent, ...]] = {
 
 
 class SimSinks:
-    """The notification sinks. `told` records every accepted notification."""
+    """The notification sinks. `delivered` records every accepted notification."""
 
     def __init__(self, seed: int, *, are_used: bool) -> None:
         self._rng = Random(f"sinks {seed}")
         self.wanted = WANTED if are_used else {}
-        self.told: set[tuple[JobId, str, str]] = set()
+        self.delivered: set[tuple[JobId, str, str]] = set()
         self._expected: set[JobId] = set()  # Jobs that were unfinished when the sinks were configured.
         self.is_fault_free = False  # If set, every notification is accepted and recorded.
 
@@ -42,9 +42,9 @@ class SimSinks:
             one = notices[0]
             key = (one.job, one.sink, one.event)
             if self.is_fault_free or rng.random() < 0.7:
-                if key in self.told:
+                if key in self.delivered:
                     master.world.mark("notification sent twice")
-                self.told.add(key)
+                self.delivered.add(key)
                 problem = ""
             else:
                 problem = "HTTP status 503"
@@ -59,5 +59,5 @@ class SimSinks:
         for id in self._expected & master.state.jobs.keys():
             end = master.state.jobs[id].phase.removesuffix("_clean")
             for sink, events in self.wanted.items():
-                if end in events and (id, sink, end) not in self.told:
+                if end in events and (id, sink, end) not in self.delivered:
                     raise Broken(f"{sink} was never notified that {id} is {end}")

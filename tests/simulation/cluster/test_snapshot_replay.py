@@ -78,9 +78,6 @@ def test_newer_snapshot_is_distinguished_from_corrupt_one() -> None:
             decode_state(damaged)
 
 
-# --- compatibility fixtures ------------------------------------------------------------------------------------------
-
-
 def write_fixture(fixture: Path) -> None:
     """Write the fixture for a new log level. Run: python -m tests.simulation.cluster.test_snapshot_replay."""
     shutil.rmtree(fixture, ignore_errors=True)

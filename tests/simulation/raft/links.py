@@ -227,9 +227,6 @@ def changing_links(seed: int) -> list[int]:
     return gaps
 
 
-# --- scenarios that target bugs in `catch_up.py` ---
-
-
 def play_links(seed: int) -> None:
     """Check that writes continue under random cuts as long as a hub exists."""
     random_links(seed)

@@ -54,7 +54,7 @@ class Handler(BaseHTTPRequestHandler):
     def _pass_on(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         if self.proxy.refuses(self):
-            self._answer(
+            self._respond(
                 501, [], b"<Error><Code>NotImplemented</Code><Message>A header is not known.</Message></Error>"
             )
             return
@@ -73,12 +73,12 @@ class Handler(BaseHTTPRequestHandler):
             data = answer.read()
         finally:
             connection.close()
-        self._answer(answer.status, answer.getheaders(), data)
+        self._respond(answer.status, answer.getheaders(), data)
         if held is not None:
             held.status = answer.status
             held.answered.set()
 
-    def _answer(self, status: int, headers: list[tuple[str, str]], data: bytes) -> None:
+    def _respond(self, status: int, headers: list[tuple[str, str]], data: bytes) -> None:
         self.send_response_only(status)
         is_head = self.command == "HEAD"
         for name, value in headers:

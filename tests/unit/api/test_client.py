@@ -60,7 +60,7 @@ def text(tmp_path: Path) -> Path:
 
 
 def submitted(masters: FakeMasters) -> SubmitJob:
-    (found,) = (message for message in masters.told if isinstance(message, SubmitJob))
+    (found,) = (message for message in masters.received if isinstance(message, SubmitJob))
     return found
 
 
@@ -72,14 +72,14 @@ def test_submit_uploads_blobs_before_job(client: Client, masters: FakeMasters, t
     assert handle.id == job.job == plan.job
     assert set(masters.blobs) == set(job.blobs)
     assert (plan.params, plan.inputs[0].url, plan.output.url) == ({"n": "3"}, str(text), str(tmp_path / "out"))
-    assert isinstance(masters.told[-1], SubmitJob)
+    assert isinstance(masters.received[-1], SubmitJob)
 
 
 def test_tiny_job_is_submitted_in_one_request(masters: FakeMasters, text: Path, tmp_path: Path) -> None:
     """Each request costs a round trip, and each separate blob a round of replication."""
     with Client.over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
-    call, job = masters.told  # The fake forwards the job to itself.
+    call, job = masters.received  # The fake forwards the job to itself.
     assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
 
 
@@ -112,8 +112,8 @@ def test_large_blobs_are_uploaded_in_chunks(client: Client, masters: FakeMasters
         yield line, len(ballast)
 
     client.submit(Job(map=heavy), input=text, output=tmp_path / "out")
-    pieces = [message for message in masters.told if isinstance(message, PutBlob)]
-    assert len(pieces) > 4 and all(len(piece.data) <= 4096 for piece in pieces)
+    chunks = [message for message in masters.received if isinstance(message, PutBlob)]
+    assert len(chunks) > 4 and all(len(chunk.data) <= 4096 for chunk in chunks)
 
 
 def test_reducers_default_to_slots_of_live_workers(

@@ -84,7 +84,7 @@ def test_stages_that_write_one_output_number_its_parts_consecutively(tmp_path: P
     assert [(one.first_split, one.first_partition, one.first_part) for one in plan.stages] == [
         (0, 0, 0), (1, 1, 0), (2, 2, 1),
     ]  # fmt: skip
-    assert [[piece.file for piece in split] for split in plan.splits] == [[0], [], [2]]
+    assert [[file_range.file for file_range in split] for split in plan.splits] == [[0], [], [2]]
 
 
 def test_each_reading_stage_has_its_own_splits_paths_and_locations(tmp_path: Path) -> None:

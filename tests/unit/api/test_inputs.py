@@ -51,11 +51,11 @@ def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
     built = prepare(job, make_request(job, output=shop / "out"), settings, slots=lambda: 1)
     (code,) = open_code(built.blobs[built.plan.code]).load()
     pairs = []
-    for partition, pieces in enumerate(built.plan.splits):
+    for partition, ranges in enumerate(built.plan.splits):
         function = code.for_source(built.plan.source_of(partition)).map
-        for piece in pieces:
-            words = built.plan.input_of(piece.file)
-            records = record_lists(words, built.plan.inputs, [piece], {})
+        for file_range in ranges:
+            words = built.plan.input_of(file_range.file)
+            records = record_lists(words, built.plan.inputs, [file_range], {})
             pairs.append([pair for some in records for record in some for pair in function(record)])
     assert len(built.plan.splits) == 2  # Small files share a split only if they share a map function.
     assert pairs == [[("u1", "0")], [("u1", "1")], [("u1", "2")], [("u1", "Ada")]]

@@ -147,7 +147,7 @@ def test_interrupt_kills_job_before_stopping_cluster(
     masters.states = [JobState.RUNNING]
     with pytest.raises(KeyboardInterrupt):
         run(preforked, built, on_status=interrupt)
-    assert any(isinstance(message, KillJob) for message in masters.told)
+    assert any(isinstance(message, KillJob) for message in masters.received)
     assert [status.state for status in masters.jobs.values()] == [JobState.KILLED]
     assert preforked.cluster.stopped == 1 and not preforked.cluster.kept
 

@@ -32,7 +32,7 @@ def test_submit_forwards_every_argument(masters: FakeMasters) -> None:
         *("submit", "wordcount.py", "in.txt", "--input", "wordcount.py", "--output", "out", "--reducers", "7"),
         *("--param", "a=b=c", "--job-id", id, "--set", "input.split_bytes=1"),
     )
-    (job,) = (message for message in masters.told if isinstance(message, SubmitJob))
+    (job,) = (message for message in masters.received if isinstance(message, SubmitJob))
     assert (job.job, job.name, job.stages[1].tasks) == (job_id_from_number(5), "wordcount", 7)
 
 
@@ -118,7 +118,7 @@ def test_job_id_accepts_only_unique_prefix(masters: FakeMasters) -> None:
         masters.jobs[job] = status_of(JobState.COMMITTED, job=job)
     assert JOB in invoke("status", JOB[:-1] + JOB[-1].upper())[0]
     _, err = invoke("kill", JOB[:-1], status=2)
-    assert JOB in err and other in err and not any(isinstance(message, KillJob) for message in masters.told)
+    assert JOB in err and other in err and not any(isinstance(message, KillJob) for message in masters.received)
     del masters.jobs[other]
     for command in ("status", "wait", "kill", "logs", "history"):
         invoke(command, JOB[:9])
@@ -129,7 +129,7 @@ def test_job_id_accepts_only_unique_prefix(masters: FakeMasters) -> None:
 def test_jobs_sends_filters_to_masters(masters: FakeMasters) -> None:
     """Filtering on the masters avoids transferring thousands of jobs."""
     invoke("jobs", "--user", "ann", "--name", "etl-*", "--state", "Running", "--state", "queued", "--day", "2026-11-22")
-    (asked,) = (message for message in masters.told if isinstance(message, ListJobs))
+    (asked,) = (message for message in masters.received if isinstance(message, ListJobs))
     day_ms = 86_400_000
     assert asked == ListJobs(
         user="ann", name="etl-*", states=(JobState.RUNNING, JobState.QUEUED), since_ms=asked.since_ms,
@@ -147,7 +147,7 @@ def test_recorded_command_masks_secrets(masters: FakeMasters, monkeypatch: pytes
     words = ["submit", "wordcount.py", "in.txt", "--output", "out", "--param", "api_key=hunter2", "--param", "n=4"]
     monkeypatch.setattr("sys.argv", ["/usr/bin/jobrunner", *words])
     invoke(*words)
-    (submit,) = (message for message in masters.told if isinstance(message, SubmitJob))
+    (submit,) = (message for message in masters.received if isinstance(message, SubmitJob))
     assert submit.params == {"api_key": "***", "n": "4"}
     assert submit.command == "jobrunner submit wordcount.py in.txt --output out --param 'api_key=***' --param n=4"
     assert decode_plan(masters.blobs[submit.plan]).params == {"api_key": "hunter2", "n": "4"}

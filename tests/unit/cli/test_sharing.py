@@ -21,7 +21,7 @@ SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--u
 
 
 def submitted(masters: FakeMasters) -> SubmitJob:  # noqa: F811
-    (job,) = (message for message in masters.told if isinstance(message, SubmitJob))
+    (job,) = (message for message in masters.received if isinstance(message, SubmitJob))
     return job
 
 
@@ -66,7 +66,7 @@ def test_invalid_sharing_option_is_rejected_before_submission(
 ) -> None:
     """The one-line error must be enough to fix it."""
     assert line in invoke("submit", "wordcount.py", "in.txt", "--output", "out", *words, status=2)[1]
-    assert not masters.told
+    assert not masters.received
 
 
 def test_unknown_queue_error_lists_existing_queues(masters: FakeMasters) -> None:  # noqa: F811

@@ -22,7 +22,7 @@ from jobrunner.formats.outputs import describe, writing
 from jobrunner.formats.text import Text
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import InputPlan, OutputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputPlan, OutputPlan
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.object_store import Kind
 from tests.support.commit_fixtures import (
@@ -184,7 +184,7 @@ def test_kept_parts_are_read_without_their_extension(extension: str, hides_parts
         assert output.arrow().to_table().to_pylist() == [{"key": "a", "value": "b"}]
         files = check_directories(list_sources([(url,)]), refuses=True).files
         reader = record_lists(
-            InputPlan(Text(), errors="strict", line_bytes_max=100), files, [Piece(0, 0, files[0].bytes)], {}
+            InputPlan(Text(), errors="strict", line_bytes_max=100), files, [FileRange(0, 0, files[0].bytes)], {}
         )
         assert list(reader) == [["a\tb"]]
     finally:

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from jobrunner import Csv, JsonLines, Parquet, Text
 from jobrunner.errors import BadInput, Fatal
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.inputs import InputFormat, open_piece
+from jobrunner.formats.inputs import InputFormat, open_file_range
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from tests.support.format_io import record_batches
 
 CSV = b'id,name\n1,a\n2\n3,"b\nc"\n4,d,e\n\n5,f\n'
@@ -36,20 +36,20 @@ def read(
     found = path.stat()
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     ends = sorted({0, found.st_size, *cuts})
-    pieces = [Piece(0, start, end - start) for start, end in itertools.pairwise(ends)]
+    ranges = [FileRange(0, start, end - start) for start, end in itertools.pairwise(ends)]
     words = InputPlan(shape, errors=errors, line_bytes_max=1 << 20, bad_records="keep", bad_records_max=most)
     bad, bad_of_batches, placed = BadRecords(words), BadRecords(words), []
     records = []
     data = path.read_bytes()
-    for piece in pieces:
-        reader = open_piece(words, files, piece, {}, bad.unread)
+    for file_range in ranges:
+        reader = open_file_range(words, files, file_range, {}, bad.unread)
         for some in reader:
             records += some
             placed += [reader.position(number) for number in range(len(some))]
     rows = [
         row
-        for piece in pieces
-        for some in record_batches(words, files, [piece], {}, bad_of_batches.unread)
+        for file_range in ranges
+        for some in record_batches(words, files, [file_range], {}, bad_of_batches.unread)
         for row in some.to_pylist()
     ]
     assert rows == ([{"line": line} for line in records] if isinstance(shape, Text) else records)

@@ -23,7 +23,7 @@ from jobrunner.formats.registry import BUILT_IN, describe_format, load_format, o
 from jobrunner.protocol.values import EndCause
 from jobrunner.runtime.user_code import describe_failure
 from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.plan_values import FormatEntry, InputPlan, OutputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, FormatEntry, InputPlan, OutputPlan
 from jobrunner.storage.filesystem import stat_input
 from jobrunner.testing import run_inline
 from tests.support.format_io import record_batches, record_lists
@@ -60,7 +60,7 @@ class KeyWriter(jr.RecordWriter):
 
 def read(format: Any, path: Path, *, batches: bool = False) -> list[Any]:
     file = stat_input(str(path))
-    arguments = InputPlan(format, errors="strict"), [file], [Piece(0, 0, file.bytes)], {}
+    arguments = InputPlan(format, errors="strict"), [file], [FileRange(0, 0, file.bytes)], {}
     if batches:
         return [row for batch in record_batches(*arguments) for row in batch.to_pylist()]
     return [record for records in record_lists(*arguments) for record in records]

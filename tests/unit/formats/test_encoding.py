@@ -21,7 +21,7 @@ from jobrunner.functions.keys import encode_key
 from jobrunner.planner.build import plan_splits
 from jobrunner.shuffle.map_side.batch_rows import column_keys
 from jobrunner.spec.file_counts import UNDECODABLE
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.listing import list_inputs
 from tests.support.format_io import record_batches, record_lists
 
@@ -46,12 +46,15 @@ def read(
     files = [InputFile(file.url, file.bytes, file.mtime_ns) for file in listed]
     words = InputPlan(shape, errors=errors, line_bytes_max=1 << 20, encoding=encoding)
     splits = plan_splits([abs(file.bytes) for file in files], split_bytes=split_bytes, files_max=9, uncut=whole)
-    pieces: list[Piece] = [piece for split in splits for piece in split]
+    ranges: list[FileRange] = [file_range for split in splits for file_range in split]
     records = [
-        record for piece in pieces for some in record_lists(words, files, [piece], counters or {}) for record in some
+        record
+        for file_range in ranges
+        for some in record_lists(words, files, [file_range], counters or {})
+        for record in some
     ]
     if isinstance(shape, Text):
-        batches = [batch for piece in pieces for batch in record_batches(words, files, [piece], {})]
+        batches = [batch for file_range in ranges for batch in record_batches(words, files, [file_range], {})]
         columns = [column_keys(batch.column("line")).encoded.to_pylist() for batch in batches]
         assert [key for column in columns for key in column] == list(map(encode_key, records))
     return records
@@ -156,7 +159,7 @@ def test_binary_input_is_rejected_before_job_starts(tmp_path: Path, head: bytes,
     with pytest.raises(BadInput) as caught:
         list(
             record_lists(
-                InputPlan(Text(), errors="replace", line_bytes_max=1 << 20), files, [Piece(0, 0, len(head))], {}
+                InputPlan(Text(), errors="replace", line_bytes_max=1 << 20), files, [FileRange(0, 0, len(head))], {}
             )
         )
     assert f"found {what}" in str(caught.value)

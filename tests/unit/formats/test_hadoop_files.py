@@ -11,7 +11,7 @@ from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.sequence import SequenceFile, read_header
 from jobrunner.formats.text import Text
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.compression import BadCompression
 from tests.support.format_io import record_batches, record_lists
 
@@ -27,9 +27,11 @@ def read(path: Path, shape: InputFormat, chunk_bytes: int = 1 << 30) -> list[Any
     files = [InputFile(str(path), found.st_size, found.st_mtime_ns)]
     words = InputPlan(shape, errors="surrogateescape", line_bytes_max=1 << 20)
     starts = range(0, found.st_size, chunk_bytes)
-    pieces = [Piece(0, start, min(chunk_bytes, found.st_size - start)) for start in starts]
-    records = [record for piece in pieces for some in record_lists(words, files, [piece], {}) for record in some]
-    batches = [batch for piece in pieces for batch in record_batches(words, files, [piece], {})]
+    ranges = [FileRange(0, start, min(chunk_bytes, found.st_size - start)) for start in starts]
+    records = [
+        record for file_range in ranges for some in record_lists(words, files, [file_range], {}) for record in some
+    ]
+    batches = [batch for file_range in ranges for batch in record_batches(words, files, [file_range], {})]
     rows = [tuple(row.values()) for batch in batches for row in batch.to_pylist()]
     assert rows == (records if isinstance(shape, SequenceFile) else [(record,) for record in records])
     return records

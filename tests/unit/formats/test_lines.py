@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.errors import BadInput
-from jobrunner.formats.inputs import InputChanged, RecordReader, open_piece
+from jobrunner.formats.inputs import InputChanged, RecordReader, open_file_range
 from jobrunner.formats.text import Text
 from jobrunner.spec.file_counts import UNDECODABLE
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.filesystem import stat_info
 
 
@@ -26,14 +26,16 @@ def planned(path: Path) -> InputFile:
 
 def reader(
     path: Path,
-    piece: Piece | None = None,
+    file_range: FileRange | None = None,
     errors: str = "replace",
     limit: int = 1 << 20,
     counters: dict[str, int] | None = None,
 ) -> RecordReader:
     file = planned(path)
     plan = InputPlan(Text(), errors=errors, line_bytes_max=limit)
-    return open_piece(plan, [file], piece or Piece(0, 0, file.bytes), {} if counters is None else counters)
+    return open_file_range(
+        plan, [file], file_range or FileRange(0, 0, file.bytes), {} if counters is None else counters
+    )
 
 
 def lines(path: Path, errors: str = "replace") -> list[str]:
@@ -59,7 +61,9 @@ def test_ranges_covering_file_yield_each_line_once(parts: list[bytes], cuts: lis
         path = Path(directory, "x")
         path.write_bytes(data)
         borders = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
-        sources = [reader(path, Piece(0, at, end - at), "surrogateescape") for at, end in itertools.pairwise(borders)]
+        sources = [
+            reader(path, FileRange(0, at, end - at), "surrogateescape") for at, end in itertools.pairwise(borders)
+        ]
         got = []
         for source, chunk in ((one, chunk) for one in sources for chunk in one):
             for number, line in enumerate(chunk):
@@ -117,7 +121,9 @@ def test_changed_file_error_names_file(tmp_path: Path) -> None:
     file = planned(path)
 
     def read() -> list[list[str]]:
-        return list(open_piece(InputPlan(Text(), errors="replace", line_bytes_max=1024), [file], Piece(0, 0, 4), {}))
+        return list(
+            open_file_range(InputPlan(Text(), errors="replace", line_bytes_max=1024), [file], FileRange(0, 0, 4), {})
+        )
 
     os.utime(path, ns=(0, 1))
     with pytest.raises(InputChanged, match="written again"):

@@ -17,7 +17,7 @@ from jobrunner import Each, Fatal, Job, SpecError, Step, Sum, TotalOrder, batch,
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.functions.context import Task, running
-from jobrunner.functions.user_function import ready_map
+from jobrunner.functions.user_function import prepare_map
 from jobrunner.ids import AttemptId, StageName, job_id_from_number
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
@@ -188,10 +188,10 @@ def planned(directory: Path, job: Job, settings: dict[str, object]) -> Any:
 def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -> dict[str, int]:
     job, totals = Job(map=function, reduce=Sum()), dict[str, int]()
     plan = planned(directory, job, settings)
-    for pieces in plan.splits:
+    for ranges in plan.splits:
         with running(Task(ATTEMPT, {}, "/nowhere")) as current:
-            split = Split(plan, pieces, current, BadRecords(plan.input))
-            for name, count in MapRunner(split, ready_map(job.first), current).pairs():
+            split = Split(plan, ranges, current, BadRecords(plan.input))
+            for name, count in MapRunner(split, prepare_map(job.first), current).pairs():
                 totals[name] = totals.get(name, 0) + count
     return totals
 

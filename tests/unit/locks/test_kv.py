@@ -38,14 +38,14 @@ def transact(
     compares: Sequence[Compare] = (),
     otherwise: Sequence[KeyStep] = (),
 ) -> Transacted:
-    outcome = bench.ask(client, Transact([*compares], [*then], [*otherwise]))
+    outcome = bench.send(client, Transact([*compares], [*then], [*otherwise]))
     assert isinstance(outcome, Transacted), outcome
     return outcome
 
 
 def refused(bench: LockHarness, client: ClientId, *then: KeyStep) -> str:
     before = dict(bench.service.keys.items)
-    outcome = bench.ask(client, Transact([], list(then), []))
+    outcome = bench.send(client, Transact([], list(then), []))
     assert isinstance(outcome, OperationRefused), outcome
     assert bench.service.keys.items == before
     return outcome.reason
@@ -110,7 +110,7 @@ def test_retried_write_is_applied_once(bench: LockHarness) -> None:
     """Otherwise a counter would be incremented twice."""
     a = bench.client()
     request = Transact([], [Put("k", b"1")], [])
-    assert bench.ask(a, request, sequence=5) == bench.ask(a, request, sequence=5)
+    assert bench.send(a, request, sequence=5) == bench.send(a, request, sequence=5)
     assert bench.service.keys.revision == 1
 
 
@@ -126,7 +126,7 @@ def test_session_end_deletes_ephemeral_keys_in_one_revision(bench: LockHarness) 
     bench.end(b, failed=False)
     assert sorted(bench.service.keys.items) == ["b1", "stays"]
     with pytest.raises(SessionEnded):
-        bench.ask(b, Transact([], [Put("k", b"", True)], []))
+        bench.send(b, Transact([], [Put("k", b"", True)], []))
 
 
 def test_exceeding_limit_rejects_whole_transaction(bench: LockHarness) -> None:
@@ -257,7 +257,7 @@ def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object
                 model.pop(step.key, None)
         changed = model != before
         revision += changed
-        done = bench.ask(clients[who], Transact(compares, then, otherwise))
+        done = bench.send(clients[who], Transact(compares, then, otherwise))
         assert isinstance(done, Transacted)
         assert (done.succeeded, done.revision) == (succeeded, revision)
         items = bench.service.keys.items

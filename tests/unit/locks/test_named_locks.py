@@ -40,7 +40,7 @@ def test_retried_acquire_returns_same_token(bench: LockHarness) -> None:
     """A lost response must not leave a client waiting behind itself."""
     a = bench.client("a")
     ticket, granted = bench.lock(a)
-    assert bench.ask(a, Acquire("x", False, True, 0), sequence=ticket) == granted
+    assert bench.send(a, Acquire("x", False, True, 0), sequence=ticket) == granted
     assert len(bench.service.names.locks["x"].holders) == 1
 
 
@@ -49,11 +49,11 @@ def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: LockHarn
     a = bench.client("a")
     ticket, _ = bench.lock(a)
     bench.unlock(a, ticket)
-    assert isinstance(bench.ask(a, Acquire("x", False, True, 0), sequence=ticket), Granted)  # The cached response.
+    assert isinstance(bench.send(a, Acquire("x", False, True, 0), sequence=ticket), Granted)  # The cached response.
     assert "x" not in bench.service.names.locks
-    bench.ask(a, Release("x", ticket), lowest=3)
+    bench.send(a, Release("x", ticket), lowest=3)
     with pytest.raises(Refused, match="abandoned"):
-        bench.ask(a, Acquire("x", False, True, 0), sequence=ticket, lowest=1)
+        bench.send(a, Acquire("x", False, True, 0), sequence=ticket, lowest=1)
     assert "x" not in bench.service.names.locks
 
 
@@ -180,7 +180,7 @@ def test_forced_release_applies_once_and_starts_lock_delay(bench: LockHarness) -
 def test_forced_release_history_is_bounded(bench: LockHarness) -> None:
     a = bench.client("a")
     for number in range(1, FORCED_KEPT_MAX + 10):
-        outcome = bench.ask(a, Acquire("x", False, True, 0), lowest=number)
+        outcome = bench.send(a, Acquire("x", False, True, 0), lowest=number)
         assert isinstance(outcome, Granted)
         bench.service.names.force("x", outcome.token, str(number), 0)
     assert len(bench.service.names.forced) == FORCED_KEPT_MAX
@@ -228,11 +228,11 @@ def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) 
     """Cached responses are replicated state, so a client that never acknowledges them must be stopped."""
     a = bench.client("a")
     for _ in range(8):
-        bench.ask(a, Release("x", 1))
+        bench.send(a, Release("x", 1))
     with pytest.raises(Refused, match="unacknowledged_max"):
         bench.lock(a)
     assert not bench.service.names.locks
-    assert isinstance(bench.ask(a, Acquire("x", False, True, 0), lowest=9), Granted)
+    assert isinstance(bench.send(a, Acquire("x", False, True, 0), lowest=9), Granted)
 
 
 def test_opening_session_is_idempotent(bench: LockHarness) -> None:

@@ -30,9 +30,9 @@ def test_split_gets_hosts_with_most_of_its_bytes(files: list[list[list[DataHost]
         for file, blocks in enumerate(files)
     }
     splits = plan_splits([7 * len(blocks) for blocks in files], split_bytes=split_bytes, files_max=9)
-    blob = encode_locations(hosts_of_split(pieces, extents) for pieces in splits)
-    for partition, pieces in enumerate(splits):
-        held = Counter(h for p in pieces for at in range(p.start, p.start + p.length) for h in files[p.file][at // 7])
+    blob = encode_locations(hosts_of_split(ranges, extents) for ranges in splits)
+    for partition, ranges in enumerate(splits):
+        held = Counter(h for p in ranges for at in range(p.start, p.start + p.length) for h in files[p.file][at // 7])
         wanted = [host for host, size in held.most_common(3) if 2 * size > max(held.values())]
         assert (decode_locations(blob).of(partition) if blob else []) == wanted
 

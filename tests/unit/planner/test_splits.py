@@ -4,19 +4,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.planner.build import plan_splits
-from jobrunner.spec.plan_values import Piece
+from jobrunner.spec.plan_values import FileRange
 
 
-def list_of(sizes: list[int], **limits: int) -> list[list[Piece]]:
+def list_of(sizes: list[int], **limits: int) -> list[list[FileRange]]:
     return list(plan_splits(sizes, **limits))
 
 
 def test_large_file_is_split_at_split_bytes_with_ten_percent_slop() -> None:
     """Without the slop, a file just over 32 MiB would need a second task for its last line."""
     assert list_of([310], split_bytes=100, files_max=10) == [
-        [Piece(0, 0, 100)],
-        [Piece(0, 100, 100)],
-        [Piece(0, 200, 110)],
+        [FileRange(0, 0, 100)],
+        [FileRange(0, 100, 100)],
+        [FileRange(0, 200, 110)],
     ]
     assert len(plan_splits([311], split_bytes=100, files_max=10)) == 4
 
@@ -24,15 +24,15 @@ def test_large_file_is_split_at_split_bytes_with_ten_percent_slop() -> None:
 def test_small_files_share_split_in_listing_order() -> None:
     """One task per tiny file is Hadoop's small-files problem."""
     assert list_of([40, 40, 40], split_bytes=100, files_max=10) == [
-        [Piece(0, 0, 40), Piece(1, 0, 40)],
-        [Piece(2, 0, 40)],
+        [FileRange(0, 0, 40), FileRange(1, 0, 40)],
+        [FileRange(2, 0, 40)],
     ]
     assert [len(split) for split in list_of([1] * 5, split_bytes=100, files_max=2)] == [2, 2, 1]
 
 
 def test_empty_files_are_skipped_and_empty_input_has_one_empty_split() -> None:
     """A job with no input must finish with empty parts and _SUCCESS instead of hanging without tasks."""
-    assert list_of([0, 5, 0], split_bytes=100, files_max=10) == [[Piece(1, 0, 5)]]
+    assert list_of([0, 5, 0], split_bytes=100, files_max=10) == [[FileRange(1, 0, 5)]]
     assert list_of([0, 0], split_bytes=100, files_max=10) == [[]]
     assert list_of([], split_bytes=100, files_max=10) == [[]]
 
@@ -41,15 +41,15 @@ def test_empty_files_are_skipped_and_empty_input_has_one_empty_split() -> None:
 def test_every_byte_is_in_exactly_one_range_in_order(sizes: list[int], split: int, files: int) -> None:
     """A gap would lose input, and an overlap would count it twice."""
     splits = list_of(sizes, split_bytes=split, files_max=files)
-    pieces = [piece for part in splits for piece in part]
+    ranges = [file_range for part in splits for file_range in part]
     place = 0, 0
-    for piece in pieces:
-        while place[0] < piece.file:
+    for file_range in ranges:
+        while place[0] < file_range.file:
             assert place[1] == sizes[place[0]]
             place = place[0] + 1, 0
-        assert piece.start == place[1] and piece.length >= 1
-        place = piece.file, piece.start + piece.length
-    assert sum(piece.length for piece in pieces) == sum(sizes)
+        assert file_range.start == place[1] and file_range.length >= 1
+        place = file_range.file, file_range.start + file_range.length
+    assert sum(file_range.length for file_range in ranges) == sum(sizes)
     assert all(len(part) <= files and sum(p.length for p in part) <= max(split * 1.1, 1) for part in splits)
     assert splits == [[]] or all(splits)
 
@@ -57,5 +57,5 @@ def test_every_byte_is_in_exactly_one_range_in_order(sizes: list[int], split: in
 def test_plan_with_million_splits_is_small() -> None:
     """The plan must fit within the masters' job size limit, and ten copies within a worker's memory."""
     splits = plan_splits([2_000_000], split_bytes=2, files_max=10)
-    assert len(splits) == 1_000_000 and splits[999_999] == [Piece(0, 1_999_998, 2)]
+    assert len(splits) == 1_000_000 and splits[999_999] == [FileRange(0, 1_999_998, 2)]
     assert sum(map(len, (splits.ends, splits.file, splits.start, splits.length))) < 200_000

@@ -20,8 +20,8 @@ from tests.support.rpc_fakes import (
     MEMBER,
     SETTINGS,
     TOKEN,
-    Answer,
-    Ask,
+    EchoRequest,
+    EchoResponse,
     LeaderPush,
     Recorder,
     decode,
@@ -44,7 +44,7 @@ class FakeMaster(Recorder):
         self.server: RpcServer | None = None
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        assert isinstance(message, Ask)
+        assert isinstance(message, EchoRequest)
         self.asked.append(message.text)
         if self.mute:
             await asyncio.sleep(3600)
@@ -62,7 +62,7 @@ class FakeMaster(Recorder):
             raise Refused("a rule says no")
         if message.text == "wait":
             await self.gate.wait()
-        return Answer(f"{message.text} by {self.number}")
+        return EchoResponse(f"{message.text} by {self.number}")
 
     async def start(self) -> None:
         port = int(self.address.rpartition(":")[2]) if self.address else 0
@@ -154,8 +154,8 @@ async def client(addresses: list[str], **options: Any) -> AsyncIterator[MasterCl
 
 
 async def text(masters: MasterClient, word: str, **options: Any) -> str:
-    reply = await masters.call(Ask(word), **options)
-    assert isinstance(reply, Answer)
+    reply = await masters.call(EchoRequest(word), **options)
+    assert isinstance(reply, EchoResponse)
     return reply.text
 
 
@@ -360,7 +360,7 @@ def test_refusals_and_oversized_messages_are_not_retried() -> None:
         async with group() as masters, client(masters.addresses) as asking:
             masters.leader = 0
             assert type(await outcome(text(asking, "refuse"))) is Refused
-            assert type(await outcome(asking.call(Ask("x", bytes(100_000))))) is SpecError
+            assert type(await outcome(asking.call(EchoRequest("x", bytes(100_000))))) is SpecError
             assert masters.masters[0].asked.count("refuse") == 1
 
     run(main)

@@ -18,8 +18,8 @@ from tests.support.rpc_fakes import (
     CLUSTER,
     SETTINGS,
     TOKEN,
-    Answer,
-    Ask,
+    EchoRequest,
+    EchoResponse,
     Recorder,
     decode,
     dial,
@@ -44,8 +44,8 @@ def test_requests_on_one_connection_run_concurrently(loop: str) -> None:
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            waiting = asyncio.ensure_future(connection.call(Ask("wait"), 10))
-            replies = await asyncio.gather(*(connection.call(Ask(f"a{n}"), 10) for n in range(50)))
+            waiting = asyncio.ensure_future(connection.call(EchoRequest("wait"), 10))
+            replies = await asyncio.gather(*(connection.call(EchoRequest(f"a{n}"), 10) for n in range(50)))
             assert texts(replies) == [f"A{n}" for n in range(50)] and not waiting.done()
             handler.gate.set()
             assert (await waiting).text == "WAIT"  # type: ignore[attr-defined]
@@ -63,15 +63,15 @@ def test_pushes_arrive_in_order_in_both_directions(loop: str) -> None:
         async with serving(handler) as server:
             connection = await dial(server.address, on_push=lambda peer, message: got.append(message))
             for number in range(300):
-                assert connection.push(Ask(str(number), bytes(number * 7)))
+                assert connection.push(EchoRequest(str(number), bytes(number * 7)))
                 if number % 50 == 49:
                     await asyncio.sleep(0)
             await until(lambda: len(handler.pushed) == 300)
             assert [message.text for _, message in handler.pushed] == [str(n) for n in range(300)]  # type: ignore[attr-defined]
             for number in range(300):
-                assert handler.opened[0].push(msgspec.msgpack.encode(Ask(str(number), bytes(number))))
+                assert handler.opened[0].push(msgspec.msgpack.encode(EchoRequest(str(number), bytes(number))))
             await until(lambda: len(got) == 300)
-            assert got == [Ask(str(n), bytes(n)) for n in range(300)]
+            assert got == [EchoRequest(str(n), bytes(n)) for n in range(300)]
             await connection.close()
 
     run(main, loop=loop)
@@ -84,10 +84,10 @@ def test_timed_out_call_is_unknown_and_cancelled_on_server() -> None:
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            error = await outcome(connection.call(Ask("wait"), 0.05))
+            error = await outcome(connection.call(EchoRequest("wait"), 0.05))
             assert type(error) is Unknown and "in time" in str(error)
             await until(lambda: handler.cancelled == ["wait"])
-            assert (await connection.call(Ask("next"), 5)).text == "NEXT"  # type: ignore[attr-defined]
+            assert (await connection.call(EchoRequest("next"), 5)).text == "NEXT"  # type: ignore[attr-defined]
             await connection.close()
 
     run(main)
@@ -100,17 +100,17 @@ def test_disconnect_makes_sent_calls_unknown_and_others_unavailable() -> None:
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            sent = asyncio.ensure_future(outcome(connection.call(Ask("wait"), 10)))
+            sent = asyncio.ensure_future(outcome(connection.call(EchoRequest("wait"), 10)))
             await until(lambda: handler.asked == ["wait"])
-            unsent = asyncio.ensure_future(outcome(connection.call(Ask("never sent"), 10)))
-            queued = asyncio.ensure_future(outcome(connection.call(Ask("queued", bytes(60_000)), 10)))
+            unsent = asyncio.ensure_future(outcome(connection.call(EchoRequest("never sent"), 10)))
+            queued = asyncio.ensure_future(outcome(connection.call(EchoRequest("queued", bytes(60_000)), 10)))
             await asyncio.sleep(0)  # The small call is sent; the large one waits for the writer.
             connection.abort()
             assert type(await sent) is Unknown
             assert type(await queued) is Unavailable
             assert type(await unsent) is Unknown
-            assert type(await outcome(connection.call(Ask("late"), 10))) is Unavailable
-            assert not connection.push(Ask("late"))
+            assert type(await outcome(connection.call(EchoRequest("late"), 10))) is Unavailable
+            assert not connection.push(EchoRequest("late"))
             await until(lambda: handler.cancelled == ["wait"] and handler.closed == handler.opened)
             assert "late" not in handler.asked
 
@@ -123,19 +123,19 @@ def test_handler_errors_propagate_to_caller() -> None:
     async def main() -> None:
         class Refusing(Recorder):
             async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-                if message == Ask("who leads?"):
+                if message == EchoRequest("who leads?"):
                     raise NotLeader("not me", leader="127.0.0.1:9")
                 return await super().on_request(peer, message)
 
         async with serving(Refusing()) as server:
             connection = await dial(server.address)
-            error = await outcome(connection.call(Ask("who leads?"), 5))
+            error = await outcome(connection.call(EchoRequest("who leads?"), 5))
             assert type(error) is NotLeader and error.leader == "127.0.0.1:9"
-            error = await outcome(connection.call(Ask("bug"), 5))
+            error = await outcome(connection.call(EchoRequest("bug"), 5))
             assert type(error) is Unavailable and "ZeroDivision" not in str(error)
-            error = await outcome(connection.call(Ask("large"), 5))
+            error = await outcome(connection.call(EchoRequest("large"), 5))
             assert type(error) is SpecError and "does not fit a frame" in str(error)
-            assert (await connection.call(Ask("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
+            assert (await connection.call(EchoRequest("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
             await connection.close()
 
     run(main)
@@ -147,10 +147,10 @@ def test_oversized_message_fails_only_its_own_call() -> None:
     async def main() -> None:
         async with serving(Recorder()) as server:
             connection = await dial(server.address)
-            assert type(await outcome(connection.call(Ask("x", bytes(70_000)), 5))) is SpecError
+            assert type(await outcome(connection.call(EchoRequest("x", bytes(70_000)), 5))) is SpecError
             with pytest.raises(SpecError):
-                connection.push(Ask("x", bytes(70_000)))
-            assert len((await connection.call(Ask("x", bytes(65_000)), 5)).data) == 65_000  # type: ignore[attr-defined]
+                connection.push(EchoRequest("x", bytes(70_000)))
+            assert len((await connection.call(EchoRequest("x", bytes(65_000)), 5)).data) == 65_000  # type: ignore[attr-defined]
             await connection.close()
 
     run(main)
@@ -163,12 +163,12 @@ def test_cancelled_call_leaves_connection_usable() -> None:
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            waiting = asyncio.ensure_future(connection.call(Ask("wait"), 10))
+            waiting = asyncio.ensure_future(connection.call(EchoRequest("wait"), 10))
             await until(lambda: handler.asked == ["wait"])
             waiting.cancel()
             handler.gate.set()
             for number in range(5):
-                assert (await connection.call(Ask(f"n{number}"), 5)).text == f"N{number}"  # type: ignore[attr-defined]
+                assert (await connection.call(EchoRequest(f"n{number}"), 5)).text == f"N{number}"  # type: ignore[attr-defined]
             await connection.close()
 
     run(main)
@@ -182,12 +182,12 @@ def test_only_calls_over_limit_are_rejected() -> None:
         roomy = msgspec.structs.replace(SETTINGS, limits=msgspec.structs.replace(SETTINGS.limits, calls_max=200))
         async with serving(handler) as server:
             connection = await dial(server.address, settings=roomy)
-            calls = [asyncio.ensure_future(connection.call(Ask("wait"), 10)) for _ in range(100)]
+            calls = [asyncio.ensure_future(connection.call(EchoRequest("wait"), 10)) for _ in range(100)]
             await until(lambda: len(handler.asked) == 64 and sum(call.done() for call in calls) == 36)
             assert all(type(call.exception()) is Unavailable for call in calls if call.done())
             handler.gate.set()
             results = await asyncio.gather(*calls, return_exceptions=True)
-            assert sum(isinstance(each, Answer) for each in results) == 64
+            assert sum(isinstance(each, EchoResponse) for each in results) == 64
             await connection.close()
 
     run(main)
@@ -215,16 +215,16 @@ def test_slow_reader_does_not_delay_other_peers(loop: str) -> None:
             await until(lambda: handler.opened)
             deaf, other = handler.opened[0], await dial(server.address)
             accepted = 0
-            while deaf.push(Ask("x", bytes(50_000))):
+            while deaf.push(EchoRequest("x", bytes(50_000))):
                 accepted += 1
                 if accepted % 20 == 0:
-                    assert (await other.call(Ask("quick"), 5)).text == "QUICK"  # type: ignore[attr-defined]
+                    assert (await other.call(EchoRequest("quick"), 5)).text == "QUICK"  # type: ignore[attr-defined]
                 assert accepted < 2_000, "memory is not bounded"
             start = time.monotonic()
             for _ in range(200):
-                assert not deaf.push(Ask("x", bytes(50_000)))
+                assert not deaf.push(EchoRequest("x", bytes(50_000)))
             assert time.monotonic() - start < 5, "a refused push must cost nothing"
-            assert (await other.call(Ask("quick"), 5)).text == "QUICK"  # type: ignore[attr-defined]
+            assert (await other.call(EchoRequest("quick"), 5)).text == "QUICK"  # type: ignore[attr-defined]
             assert not deaf.closed.is_set()
             deaf.abort()
             await until(lambda: handler.closed == [deaf])
@@ -253,11 +253,11 @@ def test_queue_stalled_for_session_ttl_aborts_connection() -> None:
             await until(lambda: handler.opened)
             (deaf,) = handler.opened
             async with asyncio.timeout(60):
-                while deaf.push(Ask("x", bytes(50_000))):
+                while deaf.push(EchoRequest("x", bytes(50_000))):
                     await asyncio.sleep(0)
             assert not deaf.closed.is_set()
             clock.offset = SETTINGS.session.ttl_ms / 1000 + 1
-            assert not deaf.push(Ask("x", bytes(50_000)))
+            assert not deaf.push(EchoRequest("x", bytes(50_000)))
             assert deaf.closed.is_set()
             await session.close()
 
@@ -272,7 +272,7 @@ def test_peer_that_never_reads_replies_is_disconnected() -> None:
         async with serving(handler) as server:
             session, wire = await deaf_link(server.address)
             await until(lambda: handler.opened)
-            body = msgspec.msgpack.encode(Ask("fill"))
+            body = msgspec.msgpack.encode(EchoRequest("fill"))
             for number in range(1, 2_000):
                 if handler.opened[0].closed.is_set():
                     break
@@ -318,8 +318,8 @@ def test_small_message_is_sent_before_push_returns(loop: str) -> None:
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            await connection.call(Ask("start"), 5)
-            connection.push(Ask("x"))
+            await connection.call(EchoRequest("start"), 5)
+            connection.push(EchoRequest("x"))
             assert select.select([handler.opened[0]._transport.get_extra_info("socket").fileno()], [], [], 10)[0]
             await connection.close()
 
@@ -339,13 +339,13 @@ def test_send_that_suspends_keeps_message_order(loop: str, monkeypatch: pytest.M
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            await connection.call(Ask("start"), 5)
+            await connection.call(EchoRequest("start"), 5)
             monkeypatch.setattr(aiohttp.ClientWebSocketResponse, "send_bytes", suspending)
             for number in range(20):
-                connection.push(Ask(str(number)))
+                connection.push(EchoRequest(str(number)))
                 await asyncio.sleep(0)
             await until(lambda: len(handler.pushed) == 20)
-            assert [message for _, message in handler.pushed] == [Ask(str(number)) for number in range(20)]
+            assert [message for _, message in handler.pushed] == [EchoRequest(str(number)) for number in range(20)]
             await connection.close()
 
     run(main, loop=loop)
@@ -359,7 +359,7 @@ def test_close_flushes_queued_messages() -> None:
         async with serving(handler) as server:
             connection = await dial(server.address)
             for number in range(100):
-                connection.push(Ask(str(number), bytes(2_000)))
+                connection.push(EchoRequest(str(number), bytes(2_000)))
             await connection.close()
             await until(lambda: len(handler.pushed) == 100)
 
@@ -380,8 +380,8 @@ def test_callback_exception_does_not_close_connection() -> None:
         handler = Clumsy()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            connection.push(Ask("x"))
-            assert (await connection.call(Ask("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
+            connection.push(EchoRequest("x"))
+            assert (await connection.call(EchoRequest("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
             assert len(handler.pushed) == 1
             await connection.close()
 
@@ -398,7 +398,7 @@ def test_rejected_push_closes_connection(caplog: pytest.LogCaptureFixture) -> No
 
         async with serving(Strict()) as server:
             connection = await dial(server.address)
-            connection.push(Ask("x"))
+            connection.push(EchoRequest("x"))
             await until(connection.closed.is_set)
 
     run(main)
@@ -413,7 +413,7 @@ def test_outgoing_connection_rejects_requests() -> None:
         async with serving(handler) as server:
             connection = await dial(server.address)
             await until(lambda: handler.opened)
-            error = await outcome(handler.opened[0].call(Ask("serve me"), 5))
+            error = await outcome(handler.opened[0].call(EchoRequest("serve me"), 5))
             assert "does not accept requests" in str(error) and not connection.closed.is_set()
             await connection.close()
 
@@ -427,10 +427,10 @@ def test_undecodable_reply_closes_connection() -> None:
         async with serving(Recorder()) as server:
 
             def strict(body: bytes) -> msgspec.Struct:
-                return msgspec.msgpack.decode(body, type=Ask)
+                return msgspec.msgpack.decode(body, type=EchoRequest)
 
             connection = await dial(server.address, decode=strict)
-            assert type(await outcome(connection.call(Ask("x"), 5))) is Unknown
+            assert type(await outcome(connection.call(EchoRequest("x"), 5))) is Unknown
             assert connection.closed.is_set()
 
     run(main)
@@ -440,16 +440,16 @@ def test_request_from_newer_client_gets_version_error() -> None:
     """If the connection were closed instead, the client would retry for a minute and then report a network error."""
 
     async def main() -> None:
-        class NewAsk(msgspec.Struct, tag="Ask"):
+        class NewEchoRequest(msgspec.Struct, tag="EchoRequest"):
             text: str
             invented_later: int
 
         async with serving(Recorder()) as server:
             connection = await dial(server.address)
-            error = await outcome(connection.call(NewAsk("x", 1), 5))
+            error = await outcome(connection.call(NewEchoRequest("x", 1), 5))
             assert isinstance(error, Refused)
             assert "invented_later" in str(error) and "another version" in str(error)
-            assert (await connection.call(Ask("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
+            assert (await connection.call(EchoRequest("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
             await connection.close()
 
     run(main)

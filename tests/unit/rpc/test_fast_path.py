@@ -5,27 +5,26 @@ import asyncio
 import msgspec
 
 from jobrunner.errors import NotLeader, SpecError, Unknown
-from jobrunner.rpc.connection import Answer, Connection
-from tests.support.rpc_fakes import Answer as Reply
-from tests.support.rpc_fakes import Ask, Recorder, dial, outcome, run, serving, until
+from jobrunner.rpc.connection import Connection, Respond
+from tests.support.rpc_fakes import EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving, until
 
 
 class Taker:
     """A fast path that accepts requests starting with "later" and responds on demand."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[str, Answer]] = []
+        self.taken: list[tuple[str, Respond]] = []
 
-    def begin(self, peer: Connection, message: msgspec.Struct, answer: Answer) -> bool:
-        assert isinstance(message, Ask)
+    def begin(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
+        assert isinstance(message, EchoRequest)
         if not message.text.startswith("later"):
             return False
-        self.taken.append((message.text, answer))
+        self.taken.append((message.text, respond))
         return True
 
     def answer_all(self) -> None:
-        for text, answer in self.taken:
-            answer(Reply(text.upper()))
+        for text, respond in self.taken:
+            respond(EchoResponse(text.upper()))
         self.taken.clear()
 
 
@@ -36,9 +35,9 @@ def test_deferred_responses_share_one_frame() -> None:
         handler, taker = Recorder(), Taker()
         async with serving(handler, fast_path=taker.begin) as server:
             connection = await dial(server.address)
-            calls = [asyncio.ensure_future(connection.call(Ask(f"later{n}"), 10)) for n in range(50)]
+            calls = [asyncio.ensure_future(connection.call(EchoRequest(f"later{n}"), 10)) for n in range(50)]
             await until(lambda: len(taker.taken) == 50)
-            assert (await connection.call(Ask("now"), 10)).text == "NOW"  # type: ignore[attr-defined]
+            assert (await connection.call(EchoRequest("now"), 10)).text == "NOW"  # type: ignore[attr-defined]
             assert handler.asked == ["now"]
             frames = connection.frames_received
             taker.answer_all()
@@ -58,11 +57,11 @@ def test_outbox_flush_sends_responses_immediately() -> None:
             connection = await dial(server.address)
             calls = []
             for text in ("later1", "later2"):
-                calls.append(asyncio.ensure_future(connection.call(Ask(text), 10)))
+                calls.append(asyncio.ensure_future(connection.call(EchoRequest(text), 10)))
                 await until(lambda: len(taker.taken) == len(calls))
             frames, asked = connection.frames_received, list(taker.taken)
-            for text, answer in asked:
-                answer(Reply(text.upper()))
+            for text, respond in asked:
+                respond(EchoResponse(text.upper()))
                 assert server.outbox.waiting == 1
                 server.outbox.flush()
                 assert server.outbox.waiting == 0
@@ -80,11 +79,11 @@ def test_errors_and_oversized_responses_are_reported_to_caller() -> None:
         taker = Taker()
         async with serving(Recorder(), fast_path=taker.begin) as server:
             connection = await dial(server.address)
-            refused = asyncio.ensure_future(outcome(connection.call(Ask("later"), 10)))
-            large = asyncio.ensure_future(outcome(connection.call(Ask("later"), 10)))
+            refused = asyncio.ensure_future(outcome(connection.call(EchoRequest("later"), 10)))
+            large = asyncio.ensure_future(outcome(connection.call(EchoRequest("later"), 10)))
             await until(lambda: len(taker.taken) == 2)
             taker.taken[0][1](NotLeader("not here", leader="there:1"))
-            taker.taken[1][1](Reply("large", bytes(100_000)))
+            taker.taken[1][1](EchoResponse("large", bytes(100_000)))
             error = await refused
             assert isinstance(error, NotLeader) and error.leader == "there:1"  # type: ignore[attr-defined]
             assert isinstance(await large, SpecError)
@@ -100,11 +99,11 @@ def test_responses_to_disconnected_or_expired_callers_are_dropped() -> None:
         taker = Taker()
         async with serving(Recorder(), fast_path=taker.begin) as server:
             connection = await dial(server.address)
-            assert isinstance(await outcome(connection.call(Ask("later"), 0.05)), Unknown)
+            assert isinstance(await outcome(connection.call(EchoRequest("later"), 0.05)), Unknown)
             await until(lambda: len(taker.taken) == 1)
             await until(lambda: not next(iter(server.connections))._channel._requests.by_id)
             taker.answer_all()
-            gone = asyncio.ensure_future(outcome(connection.call(Ask("later"), 10)))
+            gone = asyncio.ensure_future(outcome(connection.call(EchoRequest("later"), 10)))
             await until(lambda: len(taker.taken) == 1)
             connection.abort()
             assert isinstance(await gone, Unknown)

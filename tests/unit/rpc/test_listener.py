@@ -15,7 +15,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.errors import Unavailable
 from jobrunner.files import RealFiles
 from jobrunner.spec.settings import Settings
-from tests.support.rpc_fakes import SETTINGS, TOKEN, Ask, Recorder, dial, run, serving, until
+from tests.support.rpc_fakes import SETTINGS, TOKEN, EchoRequest, Recorder, dial, run, serving, until
 
 HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request head.
 LOOPS = pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
@@ -78,7 +78,7 @@ def test_only_unauthenticated_connections_time_out(tmp_path: Path, loop: str, tl
             friend = await dial(server.address, settings=settings)
             strangers = [silent(server.address, said) for said in (b"", HEAD, b"\x16\x03\x01\x02\x00")]
             await until(lambda: all(is_closed(each) for each in strangers), timeout_s=10)
-            assert (await friend.call(Ask("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
+            assert (await friend.call(EchoRequest("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
             await friend.close()
 
     run(main, loop=loop)
@@ -108,12 +108,12 @@ def test_flood_of_idle_connections_does_not_block_clients(loop: str) -> None:
                 strangers.extend(silent(server.address, HEAD) for _ in range(4))
                 await until(lambda: keep_open(strangers) <= 16)
                 new = await dial(server.address)
-                assert (await new.call(Ask("in"), 5)).text == "IN"  # type: ignore[attr-defined]
+                assert (await new.call(EchoRequest("in"), 5)).text == "IN"  # type: ignore[attr-defined]
                 await new.close()
             url = f"http://{server.address}/rpc"
             async with session.get(url, headers={"Authorization": f"Bearer {TOKEN}"}) as response:
                 assert response.status == 400
-            assert (await old.call(Ask("old"), 5)).text == "OLD"  # type: ignore[attr-defined]
+            assert (await old.call(EchoRequest("old"), 5)).text == "OLD"  # type: ignore[attr-defined]
             await old.close()
 
     with descriptors(256):
@@ -159,7 +159,7 @@ def test_accept_resumes_after_descriptor_exhaustion(loop: str) -> None:
             for each in taken:
                 each.close()
             new = await dial(server.address)
-            assert (await new.call(Ask("in"), 5)).text == "IN"  # type: ignore[attr-defined]
+            assert (await new.call(EchoRequest("in"), 5)).text == "IN"  # type: ignore[attr-defined]
             for connection in (early, new):
                 await connection.close()
             late.close()

@@ -10,7 +10,7 @@ from jobrunner.errors import SpecError
 from jobrunner.ids import MemberId
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.peers import PeerLinks
-from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, Ask, Recorder, run, serving, until
+from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, EchoRequest, Recorder, run, serving, until
 
 A, B, C = (MemberId(letter * 32) for letter in "abc")
 
@@ -31,7 +31,7 @@ class Heard:
 
 
 def word(text: str, size: int = 0) -> bytes:
-    return msgspec.msgpack.encode(Ask(text, bytes(size)))
+    return msgspec.msgpack.encode(EchoRequest(text, bytes(size)))
 
 
 def linked(links: PeerLinks, member: MemberId) -> bool:
@@ -174,7 +174,7 @@ def test_stalled_bulk_link_is_bounded_and_spares_control_link() -> None:
                 if sent % 10 == 0:
                     await asyncio.sleep(0)
             links.send(B, word("still fine"), bulk=False)
-            await until(lambda: any(message == Ask("still fine") for _, message in handler.pushed))
+            await until(lambda: any(message == EchoRequest("still fine") for _, message in handler.pushed))
             with pytest.raises(SpecError):
                 links.send(B, word("x", 70_000), bulk=True)
             await links.close()
@@ -191,7 +191,7 @@ def test_incoming_message_on_outgoing_link_is_rejected() -> None:
             links = heard.links()
             links.set_members({B: server.address})
             await until(lambda: linked(links, B) and len(handler.opened) == 2)
-            next(peer for peer in handler.opened if peer.role == "master").push(Ask("psst"))
+            next(peer for peer in handler.opened if peer.role == "master").push(EchoRequest("psst"))
             await until(lambda: heard.lost == [B])
             await links.close()
 

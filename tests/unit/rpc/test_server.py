@@ -16,7 +16,19 @@ from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.channel import PROTOCOL, Hello, Push, Rejection, Welcome
 from jobrunner.rpc.dialing import fetch, new_session
 from jobrunner.rpc.server import RpcServer, bind
-from tests.support.rpc_fakes import CLUSTER, MEMBER, SETTINGS, TOKEN, Ask, Recorder, dial, outcome, run, serving, until
+from tests.support.rpc_fakes import (
+    CLUSTER,
+    MEMBER,
+    SETTINGS,
+    TOKEN,
+    EchoRequest,
+    Recorder,
+    dial,
+    outcome,
+    run,
+    serving,
+    until,
+)
 
 GOOD = {"Authorization": f"Bearer {TOKEN}"}
 
@@ -48,7 +60,7 @@ def test_valid_handshake_is_accepted(loop: str) -> None:
         async with serving(handler, name="master-0") as server:
             connection = await dial(server.address, role="worker", identity="b" * 32, name="worker-1")
             assert (connection.role, connection.identity, connection.name) == ("master", MEMBER, "master-0")
-            reply = await connection.call(Ask("hello"), 5)
+            reply = await connection.call(EchoRequest("hello"), 5)
             assert reply.text == "HELLO"  # type: ignore[attr-defined]
             (peer,) = handler.opened
             assert (peer.role, peer.identity, peer.name) == ("worker", "b" * 32, "worker-1")
@@ -251,7 +263,7 @@ def test_connection_without_handshake_times_out() -> None:
     run(main)
 
 
-_WORD = msgspec.msgpack.encode(Ask("x"))
+_WORD = msgspec.msgpack.encode(EchoRequest("x"))
 _UNKNOWN = msgspec.msgpack.encode({"type": "Launch", "missiles": 3})
 
 HOSTILE = {
@@ -286,7 +298,7 @@ def test_malformed_frame_closes_only_its_connection(what: str) -> None:
             except (aiohttp.ClientError, OSError):
                 pass  # Dropped while still sending.
             await until(lambda: len(server.connections) == 1)
-            assert (await other.call(Ask("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
+            assert (await other.call(EchoRequest("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
             assert handler.asked == ["still here"] and not handler.pushed
             grown_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
             assert grown_kib < 65_536 + len(HOSTILE[what]) // 256  # Allow for the test's own copies of the frame.

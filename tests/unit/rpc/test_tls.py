@@ -12,7 +12,7 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.dialing import fetch, new_session
 from jobrunner.rpc.tls import Certificates, certificates_of
 from jobrunner.spec.settings import ClusterSection, Settings
-from tests.support.rpc_fakes import SETTINGS, TOKEN, Answer, Ask, Recorder, dial, outcome, run, serving
+from tests.support.rpc_fakes import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
 
 
 def settings_with(made: Certificates) -> Settings:
@@ -27,7 +27,9 @@ def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> No
     async def main() -> None:
         async with serving(Recorder(), settings=settings) as server:
             link = await dial(server.address, settings=settings)
-            assert await link.call(Ask("hello", b"x" * 50_000), timeout_s=60) == Answer("HELLO", b"x" * 50_000)
+            assert await link.call(EchoRequest("hello", b"x" * 50_000), timeout_s=60) == EchoResponse(
+                "HELLO", b"x" * 50_000
+            )
             session = new_session(TOKEN, certificates_of(settings.cluster))
             assert (
                 type(await outcome(fetch(session, server.address, "/none", bytes_max=9, timeout_s=60)))

@@ -29,7 +29,7 @@ from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
-from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece, ShufflePlan
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import OutputSection
 from tests.support.shuffle_pipeline import key_order, model
 
@@ -100,7 +100,7 @@ class Case:
             found = path.stat()
             inputs.append(InputFile(path.as_uri(), found.st_size, found.st_mtime_ns))
             cut = self.chance.randint(0, found.st_size)
-            splits.append([Piece(number, 0, cut), Piece(number, cut, found.st_size - cut)])
+            splits.append([FileRange(number, 0, cut), FileRange(number, cut, found.st_size - cut)])
         shuffle = ShufflePlan(
             reducers=self.reducers, hash_version=1, buffer_bytes_max=self.chance.choice([200, 2_000, 1 << 20]),
             merge_runs_max=2, batch_rows_max=self.chance.choice([1, 5, 100]), fetch_bytes_max=100, fetch_retries_max=1,

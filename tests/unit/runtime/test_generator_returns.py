@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Count, Job, Sum, TaskError
-from jobrunner.functions.user_function import items_of, ready_function
+from jobrunner.functions.user_function import items_of, prepare_function
 from jobrunner.testing import run_inline
 from tests.support.user_shapes import PLACES, job_of
 
@@ -75,6 +75,6 @@ def test_generator_that_only_yields_is_not_wrapped() -> None:
         for word in line.split():
             yield word, 1
 
-    assert ready_function(plain).always_iterable
+    assert prepare_function(plain).always_iterable
     for generator in (plain("a"), ((word, 1) for word in "ab")):
         assert items_of(generator) is generator

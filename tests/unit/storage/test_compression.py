@@ -18,7 +18,7 @@ from jobrunner.formats.csv import Csv
 from jobrunner.formats.outputs import writing
 from jobrunner.formats.text import Text
 from jobrunner.planner.build import plan_splits
-from jobrunner.spec.plan_values import InputFile, InputPlan, OutputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
 from jobrunner.storage import compression
 from jobrunner.storage.compression import BadCompression, decompressed_blocks
 from tests.support.format_io import record_batches, record_lists
@@ -37,7 +37,7 @@ def read(path: Path, shape: Any = Text(), line_bytes_max: int = 1 << 20) -> list
     found = path.stat()
     inputs = [InputFile(path.as_uri(), found.st_size, found.st_mtime_ns)]
     words = InputPlan(shape, errors="replace", line_bytes_max=line_bytes_max)
-    return [record for some in record_lists(words, inputs, [Piece(0, 0, found.st_size)], {}) for record in some]
+    return [record for some in record_lists(words, inputs, [FileRange(0, 0, found.st_size)], {}) for record in some]
 
 
 @pytest.mark.parametrize("suffix", KINDS)
@@ -50,7 +50,7 @@ def test_compressed_lines_are_read(tmp_path: Path, suffix: str) -> None:
     assert read(path) == lines
     inputs = [InputFile(path.as_uri(), path.stat().st_size, path.stat().st_mtime_ns)]
     words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
-    batches = record_batches(words, inputs, [Piece(0, 0, inputs[0].bytes)], {})
+    batches = record_batches(words, inputs, [FileRange(0, 0, inputs[0].bytes)], {})
     assert [line for batch in batches for line in batch.column("line").to_pylist()] == lines
     path.write_bytes(KINDS[suffix](b""))
     assert read(path) == []
@@ -81,7 +81,7 @@ def test_compressed_csv_header_names_columns(tmp_path: Path) -> None:
 def test_compressed_file_is_never_split() -> None:
     """Decompression cannot start in the middle of a file."""
     splits = plan_splits([250, 250, 10], split_bytes=100, files_max=10, uncut={1})
-    assert [[(piece.file, piece.start, piece.length) for piece in split] for split in splits] == [
+    assert [[(chunk.file, chunk.start, chunk.length) for chunk in split] for split in splits] == [
         [(0, 0, 100)], [(0, 100, 100)], [(0, 200, 50)], [(1, 0, 250)], [(2, 0, 10)],
     ]  # fmt: skip
 

@@ -104,7 +104,7 @@ def test_view_role_cannot_modify_anything() -> None:
             path = route.path.replace("{job}", JOB).replace("{worker}", "0").replace("{master}", "0")
             source = with_job()
             assert ask(f"/api/v1{path}", source, method="POST")[0] == 403
-            assert source.masters.told == []
+            assert source.masters.received == []
 
 
 def test_submit_role_can_kill_only_own_jobs() -> None:
@@ -113,7 +113,7 @@ def test_submit_role_can_kill_only_own_jobs() -> None:
     for user, status in (("ann", 200), ("bob", 403)):
         source = with_job()
         assert ask(path, source, method="POST", role=WebRole.SUBMIT, user=user)[0] == status
-        assert (KillJob(JOB, f"killed by {user}") in source.masters.told) == (status == 200)
+        assert (KillJob(JOB, f"killed by {user}") in source.masters.received) == (status == 200)
 
 
 def test_kill_of_committing_job_is_rejected_only_if_lock_is_held() -> None:

@@ -18,7 +18,7 @@ from jobrunner.files import write_atomically
 from jobrunner.formats.inputs import BadRecord, InputChanged
 from jobrunner.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
 from jobrunner.functions.reducers import BadValue
-from jobrunner.functions.user_function import ready_function
+from jobrunner.functions.user_function import prepare_function
 from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.values import EndCause
@@ -165,8 +165,8 @@ def test_frames_are_decoded_across_arbitrary_read_boundaries() -> None:
     data = b"".join(map(wire.frame, said))
     for size in (1, 2, 5, len(data)):
         frames: wire.FrameDecoder[Any] = wire.FrameDecoder(wire.FromForkServer)
-        pieces = [data[start : start + size] for start in range(0, len(data), size)]
-        assert [message for piece in pieces for message in frames.feed(piece)] == said
+        ranges = [data[start : start + size] for start in range(0, len(data), size)]
+        assert [message for file_range in ranges for message in frames.feed(file_range)] == said
 
 
 def test_descriptors_stay_with_their_frame() -> None:
@@ -262,10 +262,10 @@ def test_callable_object_is_copied_for_each_attempt() -> None:
     """A retry in a reused process must behave like the first run."""
     given = Stateful()
     for _ in range(2):
-        made = ready_function(given)
+        made = prepare_function(given)
         assert made.always_iterable and list(made.call("a")) == [("a", 1)]
     assert given.seen == 0
-    assert list(ready_function(Stateful).call("b")) == [("b", 1)]
+    assert list(prepare_function(Stateful).call("b")) == [("b", 1)]
 
 
 def raised(error: BaseException) -> BaseException:

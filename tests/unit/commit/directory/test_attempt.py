@@ -49,15 +49,15 @@ def test_sealed_files_report_size_records_and_checksum(tmp_path: Path) -> None:
     """The manifest is built from these values without rereading the files."""
     commit = make_commit(tmp_path / "out")
     commit.set_up()
-    pieces = [b"a\n", b"", b"x" * (1 << 20) + b"\n", bytearray(b"b\nc\n"), memoryview(b"d\n"), b"y" * 999_999 + b"\n"]
+    chunks = [b"a\n", b"", b"x" * (1 << 20) + b"\n", bytearray(b"b\nc\n"), memoryview(b"d\n"), b"y" * 999_999 + b"\n"]
     with commit.open_attempt(0, 2, 5) as attempt:
         writer = attempt.create("part-00000.txt")
-        for piece in pieces:
-            writer.write(piece, records=bytes(piece).count(b"\n"))
+        for chunk in chunks:
+            writer.write(chunk, records=bytes(chunk).count(b"\n"))
         side = attempt.create("bad-00000.txt", output="bad")
-        assert writer.tell() == sum(map(len, pieces)) and writer.writable() and not writer.closed
+        assert writer.tell() == sum(map(len, chunks)) and writer.writable() and not writer.closed
         files = attempt.seal()
-    data = b"".join(map(bytes, pieces))
+    data = b"".join(map(bytes, chunks))
     assert files == [
         OutputFile("bad", "bad-00000.txt", 0, 0, "crc32:00000000"),
         OutputFile("main", "part-00000.txt", 6, len(data), f"crc32:{zlib.crc32(data):08x}"),
@@ -148,12 +148,12 @@ def test_background_sync_error_is_raised_by_every_later_sync() -> None:
 def test_large_file_is_intact_after_background_syncs(tmp_path: Path) -> None:
     """The sync thread must neither block nor lose concurrent writes."""
     sink = PosixDisk().open_new(str(tmp_path / "file"))
-    piece = bytes(range(256)) * (AHEAD_BYTES >> 10)
+    chunk = bytes(range(256)) * (AHEAD_BYTES >> 10)
     for _ in range(9):
-        sink.write(memoryview(piece))
+        sink.write(memoryview(chunk))
     sink.sync()
     sink.close()
-    assert (tmp_path / "file").read_bytes() == piece * 9
+    assert (tmp_path / "file").read_bytes() == chunk * 9
 
 
 def test_setup_does_not_list_all_siblings_of_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,9 +53,6 @@ def test_report_for_dropped_job_does_not_crash_leader() -> None:
     pass_failpoints(EndAttempts(SessionId(1), [item]), [Verdict.GONE], FakeCluster().state)
 
 
-# --- deposed leaders --------------------------------------------------------------------------------------------------
-
-
 class DeposedLeader(MasterStub):
     """A deposed leader with stale state, which learns of its replacement from the read barrier."""
 
@@ -77,16 +74,16 @@ LATE = SessionId(77)  # It registered with the new leader.
 def test_deposed_leader_sends_no_negative_responses(message: Any) -> None:
     """A false "session ended" makes a worker kill its attempts, and a false "no such job" makes a client abort."""
     with pytest.raises(NotLeader):
-        run(DeposedLeader(LockCluster()).ask(message))
+        run(DeposedLeader(LockCluster()).send(message))
 
 
 def test_confirmed_leader_sends_negative_responses() -> None:
     """A caller that waited for the new leader must eventually get a definite response."""
     front = MasterStub(LockCluster())
     with pytest.raises(SessionEnded):
-        run(front.ask(WorkerHeartbeat(LATE, Epoch(9), 0, [])))
+        run(front.send(WorkerHeartbeat(LATE, Epoch(9), 0, [])))
     with pytest.raises(UnknownJob):
-        run(front.ask(WaitJob(JOB, 0, 0)))
+        run(front.send(WaitJob(JOB, 0, 0)))
 
 
 def test_entries_applied_during_barrier_are_visible() -> None:
@@ -100,10 +97,10 @@ def test_entries_applied_during_barrier_are_visible() -> None:
             lagging.submit()
 
     front.barrier = barrier  # type: ignore[method-assign]
-    assert isinstance(run(front.ask(WaitJob(JOB, -1, 0))), JobStatus)
+    assert isinstance(run(front.send(WaitJob(JOB, -1, 0))), JobStatus)
     session = next(iter(lagging.state.sessions.live))
     lost = ReportLostOutput(session, AttemptId(JOB, MAP, 0, 0), [], LossKind.MISSING)
-    assert isinstance(run(front.ask(lost)), Ack)
+    assert isinstance(run(front.send(lost)), Ack)
 
 
 def test_single_unreachable_report_does_not_rerun_maps() -> None:
@@ -117,7 +114,7 @@ def test_single_unreachable_report_does_not_rerun_maps() -> None:
     front = MasterStub(masters)
     for maps_left in (4, 4 - len(lost)):
         reader = masters.running("reduce")[0][1].attempt
-        run(front.ask(ReportLostOutput(sessions[1], reader, lost, LossKind.UNREACHABLE)))
+        run(front.send(ReportLostOutput(sessions[1], reader, lost, LossKind.UNREACHABLE)))
         assert table.done == maps_left
         masters.tick()
         masters.tick()
@@ -140,9 +137,6 @@ def test_peer_messages_fit_in_frame_under_any_settings(settings: Settings) -> No
         for count in (1, 3, size // ENTRY_OVERHEAD_BYTES):
             entry = Entry(high, high, EntryKind.DATA, bytes(size // count - ENTRY_OVERHEAD_BYTES))
             assert channel.push(encode_message(Append(high, high, high, high, (entry,) * count)))
-
-
-# --- late reports and unbounded growth --------------------------------------------------------------------------------
 
 
 def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa: F811
@@ -174,8 +168,6 @@ def test_oldest_lost_workers_are_dropped(cluster: FakeCluster) -> None:  # noqa:
     cluster.tick()
     assert list(cluster.state.sessions.lost) == [f"dir{name}" for name in range(3, LOST_KEPT_MAX + 3)]
 
-
-# --- snapshots -------------------------------------------------------------------------------------------------------
 
 ME = MemberId("m1")
 MEMBERS = (Member(ME, 1, "h1:1"),)
@@ -212,9 +204,6 @@ def test_receiving_snapshot_while_taking_one_is_safe(tmp_path: Path) -> None:
     found = Store.open(directory, RaftSettings(), files)
     assert found.snapshot is not None and found.snapshot.index == 90
     found.close()
-
-
-# --- blobs -----------------------------------------------------------------------------------------------------------
 
 
 def test_queried_blob_is_retained_for_its_job(cluster: FakeCluster) -> None:  # noqa: F811

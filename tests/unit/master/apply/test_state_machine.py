@@ -101,7 +101,7 @@ def test_silent_worker_expires_after_its_lease(cluster: FakeCluster) -> None:
     """Its tasks would otherwise wait forever."""
     sessions = start_job(cluster, maps=4)
     cluster.listen(4.9)
-    cluster.beat(sessions[1])
+    cluster.heartbeat(sessions[1])
     cluster.listen(0.2)
     assert list(cluster.state.sessions.live) == [sessions[1]]
 
@@ -550,15 +550,15 @@ def test_lost_instruction_is_resent(cluster: FakeCluster) -> None:
     """After a broken connection, the task would otherwise stay assigned without ever running."""
     session = cluster.register(0)
     cluster.submit(maps=1)
-    cluster.beat(session)
+    cluster.heartbeat(session)
     proposals, _ = cluster.leader.tick(cluster.state, 0.0)
     for proposal in proposals:
         cluster.propose(proposal.command)
         cluster.leader.settled(proposal.key)
     _, lost = cluster.leader.tick(cluster.state, 0.0)
     assert lost and lost[0].items
-    cluster.beat(session)
-    cluster.beat(session)
+    cluster.heartbeat(session)
+    cluster.heartbeat(session)
     _, again = cluster.leader.tick(cluster.state, 0.0)
     assert [item for i in again for item in i.items] == [item for i in lost for item in i.items]
 

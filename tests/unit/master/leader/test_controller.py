@@ -121,9 +121,9 @@ def test_prefetch_at_large_worker_fits_in_heartbeat(cluster: FakeCluster) -> Non
     cluster.tick()
     cluster.tick()
     held = [HeldAttempt(Token(TOKEN_MAX - number), True) for number in range(len(cluster.state.attempts[session]))]
-    beat = WorkerHeartbeat(session, Epoch(cluster.epoch), 1, held)
+    heartbeat = WorkerHeartbeat(session, Epoch(cluster.epoch), 1, held)
     assert len(held) > 5_000
-    assert len(msgspec.msgpack.encode(beat)) < LimitsSection().frame_bytes_max // 2
+    assert len(msgspec.msgpack.encode(heartbeat)) < LimitsSection().frame_bytes_max // 2
 
 
 def test_long_attempts_are_not_prefetched(cluster: FakeCluster) -> None:  # noqa: F811
@@ -155,7 +155,7 @@ def test_attempt_queued_behind_long_one_moves_to_free_worker(cluster: FakeCluste
         cluster.leader.on_heartbeat(
             WorkerHeartbeat(busy, Epoch(cluster.epoch), cluster.sequence[busy], held), cluster.now
         )
-        cluster.beat(free)
+        cluster.heartbeat(free)
         cluster.tick(beats=False)
     assert list(cluster.held[busy]) == [*running, *waiting[3:]] and len(cluster.held[free]) == 3
     assert cluster.state.jobs[JOB].stages[MAP].faults == {}, "nothing is charged to the tasks"
@@ -188,14 +188,14 @@ def test_reduce_is_not_restarted_based_on_stale_heartbeat(cluster: FakeCluster) 
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     session, start = next((s, h) for s, h in cluster.running("reduce") if s == sessions[1])
-    cluster.beat(session)
+    cluster.heartbeat(session)
     cluster.ready.add(start.token)
     cluster.propose(EndSession(sessions[0], "gone"))
     proposals, instructs = cluster.leader.tick(cluster.state, cluster.now)
     assert [instruct.session for instruct in instructs if instruct.wants_heartbeat] == [session]
     assert not any(isinstance(proposal.command, DropAttempts) for proposal in proposals)
     cluster.sequence[session] = instructs[0].sequence
-    cluster.beat(session)
+    cluster.heartbeat(session)
     cluster.tick()
     assert cluster.finish(session, start) == Verdict.WON
 
@@ -208,7 +208,7 @@ def test_lost_query_to_worker_is_resent(cluster: FakeCluster) -> None:  # noqa: 
     asked = 0
     for _ in range(4):  # Its instructions are lost, but its heartbeats arrive.
         asked += sum(instruct.wants_heartbeat for instruct in cluster.leader.tick(cluster.state, cluster.now)[1])
-        cluster.beat(sessions[1])
+        cluster.heartbeat(sessions[1])
     assert asked == 2 and len(cluster.state.jobs[JOB].stages[REDUCE].running) == 1
     cluster.tick()
     cluster.tick()

@@ -54,7 +54,7 @@ def test_assignment_applied_after_drain_is_skipped() -> None:
     cluster = FakeCluster()
     only = start_job(cluster, workers=1, maps=4)[0]
     cluster.finish_all("map")
-    cluster.beat(only)
+    cluster.heartbeat(only)
     proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
     drain(cluster, only)
     for proposal in proposals:

@@ -191,9 +191,11 @@ def test_chained_attempt_that_never_starts_is_revoked(cluster: FakeCluster) -> N
     session, (*others, last) = begin(cluster, slots=8, reduces=4)
     for start in others:
         cluster.finish(session, start)
-    beat = WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], [HeldAttempt(last.token, False)])
+    heartbeat = WorkerHeartbeat(
+        session, cluster.leader.epoch, cluster.sequence[session], [HeldAttempt(last.token, False)]
+    )
     for _ in range(2):
-        cluster.leader.on_heartbeat(beat, cluster.now)
+        cluster.leader.on_heartbeat(heartbeat, cluster.now)
     cluster.tick(beats=False)
     assert last.token not in cluster.state.assigned.by_token
     cluster.run()

@@ -9,7 +9,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_infos
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
 from jobrunner.protocol.worker import Failed, MapDone, OutputDone, Start, Verdict
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, beat, cluster, run_slowly, start_job  # noqa: F401 - a fixture
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
 
 
 def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) -> Verdict:  # noqa: F811
@@ -28,7 +28,7 @@ def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000) -
             if session != slow:
                 report(cluster, session, start, run_ms)
         for session in cluster.held:
-            beat(cluster, session, 0)
+            heartbeat(cluster, session, 0)
         cluster.tick(beats=False)
 
 

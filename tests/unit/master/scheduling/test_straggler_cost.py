@@ -29,7 +29,7 @@ class TimedCluster(FakeCluster):
             assert self.now - begun < 1_000
             if round((self.now - begun) / STEP_S) % round(1 / STEP_S) == 0:
                 for session in self.held:
-                    self.beat(session)
+                    self.heartbeat(session)
             self.tick(beats=False)
             self.now += STEP_S
             for session, held in self.held.items():
@@ -37,7 +37,7 @@ class TimedCluster(FakeCluster):
                     self._advance(session, start)
         return self.now - begun
 
-    def beat(self, session: SessionId) -> None:
+    def heartbeat(self, session: SessionId) -> None:
         held = [
             HeldAttempt(start.token, start.token in self._ran_s, run_ms=int(1000 * self._ran_s.get(start.token, 0)))
             for start in self.held[session].values()

@@ -74,7 +74,7 @@ def test_silent_client_expires_after_ttl_and_lock_frees_after_delay(cluster: Loc
 def test_keepalives_keep_session_alive(cluster: LockCluster) -> None:
     """Keepalives are not logged; only the leader tracks them."""
     a = cluster.open("a", 1000)
-    cluster.ticks(5, beat=a)
+    cluster.ticks(5, heartbeat=a)
     assert cluster.is_live(a)
 
 
@@ -166,13 +166,13 @@ def test_keepalive_waits_for_barrier_and_reports_lost_locks(cluster: LockCluster
     a = cluster.open()
     held = cluster.acquire(a)
     cluster.ticks(0.1)
-    assert run(front.ask(KeepAlive(a, [held.token, Token(77)]))) == KeptAlive([Token(77)])
+    assert run(front.send(KeepAlive(a, [held.token, Token(77)]))) == KeptAlive([Token(77)])
     assert cluster.barriers == 1
-    run(front.ask(ForceRelease("x", held.token, "stuck")))
-    assert run(front.ask(KeepAlive(a, [held.token]))) == KeptAlive([held.token])
-    run(front.ask(CloseClient(a)))
+    run(front.send(ForceRelease("x", held.token, "stuck")))
+    assert run(front.send(KeepAlive(a, [held.token]))) == KeptAlive([held.token])
+    run(front.send(CloseClient(a)))
     with pytest.raises(SessionEnded):
-        run(front.ask(KeepAlive(a, [])))
+        run(front.send(KeepAlive(a, [])))
 
 
 def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster, front: MasterStub) -> None:
@@ -186,7 +186,7 @@ def test_keepalive_is_not_confirmed_while_expiry_is_pending(cluster: LockCluster
     cluster.now += 0.4
     assert cluster.leader.tick(cluster.state, cluster.now)[0]  # Proposed but not applied.
     with pytest.raises(Unavailable, match="is expiring"):
-        run(front.ask(KeepAlive(a, [])))
+        run(front.send(KeepAlive(a, [])))
 
 
 def test_reopening_session_renews_its_lease(cluster: LockCluster, front: MasterStub, monkeypatch: Patch) -> None:
@@ -200,9 +200,9 @@ def test_reopening_session_renews_its_lease(cluster: LockCluster, front: MasterS
         return result
 
     monkeypatch.setattr(front, "propose", propose)
-    opened = run(front.ask(OpenClient("a", "a", 1000)))
+    opened = run(front.send(OpenClient("a", "a", 1000)))
     cluster.ticks(0.8)
-    assert run(front.ask(OpenClient("a", "a", 1000))) == opened
+    assert run(front.send(OpenClient("a", "a", 1000))) == opened
     assert cluster.is_live(opened.client)
 
 
@@ -215,7 +215,7 @@ def test_keepalive_spanning_leader_change_is_not_confirmed(cluster: LockCluster,
 
     front.barrier = barrier  # type: ignore[method-assign]
     with pytest.raises(NotLeader):
-        run(front.ask(KeepAlive(a, [])))
+        run(front.send(KeepAlive(a, [])))
 
 
 def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: MasterStub) -> None:
@@ -224,15 +224,15 @@ def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Ma
     cluster.acquire(a)
 
     async def scenario() -> None:
-        queued = await front.ask(OperationRequest(b, 1, 1, Acquire("x", False, True, 0)))
+        queued = await front.send(OperationRequest(b, 1, 1, Acquire("x", False, True, 0)))
         assert queued == OperationResponse(Queued(0))
-        waiting = asyncio.ensure_future(front.ask(AwaitGrant(b, "x", 1, 4_000)))
+        waiting = asyncio.ensure_future(front.send(AwaitGrant(b, "x", 1, 4_000)))
         await asyncio.sleep(0)
-        await front.ask(OperationRequest(a, 2, 1, Release("x", 1)))
+        await front.send(OperationRequest(a, 2, 1, Release("x", 1)))
         granted = (await waiting).outcome
         assert isinstance(granted, Granted)
-        assert (await front.ask(AwaitGrant(b, "x", 1, 0))).outcome == granted
-        assert (await front.ask(AwaitGrant(a, "x", 1, 0))).outcome == Released(False)
+        assert (await front.send(AwaitGrant(b, "x", 1, 0))).outcome == granted
+        assert (await front.send(AwaitGrant(a, "x", 1, 0))).outcome == Released(False)
 
     run(scenario())
 
@@ -244,15 +244,15 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: MasterSt
     cluster.acquire(b)
 
     async def scenario() -> None:
-        assert (await front.ask(AwaitGrant(b, "x", 1, 1))).outcome == Queued(0)
-        first = asyncio.ensure_future(front.ask(AwaitGrant(b, "x", 1, 4_000)))
+        assert (await front.send(AwaitGrant(b, "x", 1, 1))).outcome == Queued(0)
+        first = asyncio.ensure_future(front.send(AwaitGrant(b, "x", 1, 4_000)))
         await asyncio.sleep(0)
         await front.propose(EndClient(b, True, "silent"))
         with pytest.raises(SessionEnded):
             await first
         c = cluster.open("c")
         cluster.acquire(c)
-        second = asyncio.ensure_future(front.ask(AwaitGrant(c, "x", 1, 4_000)))
+        second = asyncio.ensure_future(front.send(AwaitGrant(c, "x", 1, 4_000)))
         await asyncio.sleep(0)
         front.requests.not_leading("b:1")
         with pytest.raises(NotLeader):
@@ -267,7 +267,7 @@ def test_rejection_is_returned_and_repeated_on_retry(cluster: LockCluster, front
     message = OperationRequest(a, 1, 1, Acquire("", False, True, 0))
     for _ in range(2):
         with pytest.raises(Refused, match="name"):
-            run(front.ask(message))
+            run(front.send(message))
 
 
 def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, front: MasterStub) -> None:
@@ -275,16 +275,16 @@ def test_locks_are_listed_and_force_released_with_reason(cluster: LockCluster, f
     a, b = cluster.open("a"), cluster.open("b")
     held = cluster.acquire(a)
     cluster.acquire(b)
-    found = run(front.ask(ListLocks()))
+    found = run(front.send(ListLocks()))
     (info,) = found.locks
     assert (info.name, info.holders[0].owner, info.holders[0].token, info.waiting) == ("x", "a", held.token, 1)
     with pytest.raises(Refused, match="reason"):
-        run(front.ask(ForceRelease("x", held.token, " ")))
-    run(front.ask(ForceRelease("x", held.token, "stuck")))
-    run(front.ask(ForceRelease("x", held.token, "stuck")))  # A retry after a lost response.
+        run(front.send(ForceRelease("x", held.token, " ")))
+    run(front.send(ForceRelease("x", held.token, "stuck")))
+    run(front.send(ForceRelease("x", held.token, "stuck")))  # A retry after a lost response.
     with pytest.raises(Refused, match="not held"):
-        run(front.ask(ForceRelease("x", held.token, "somebody else")))
-    after = run(front.ask(ListLocks("x")))
+        run(front.send(ForceRelease("x", held.token, "somebody else")))
+    after = run(front.send(ListLocks("x")))
     assert after.forced[0].reason == "stuck" and after.locks[0].holders[0].owner == "b"
 
 
@@ -294,21 +294,21 @@ def test_lock_with_many_shared_holders_is_listed(cluster: LockCluster, front: Ma
     for ticket in range(3 * OWNERS_SHOWN_MAX):
         request = Acquire("x", True, False, 0)
         service.names.acquire(a, ticket, request, owner=service.clients.live[a].owner, at_ms=0, limits=service.limits)
-    found = run(front.ask(ListLocks()))
+    found = run(front.send(ListLocks()))
     assert len(msgspec.msgpack.encode(found)) < Settings().limits.frame_bytes_max
     assert len(found.locks[0].holders) == OWNERS_SHOWN_MAX
 
 
 def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front: MasterStub) -> None:
     """Changes to other keys must not end the watch, and no change may be missed between two watches."""
-    opened = run(front.ask(OpenClient("a", "a", 1000)))
+    opened = run(front.send(OpenClient("a", "a", 1000)))
     a = opened.client
 
     async def put(sequence: int, key: str) -> None:
-        await front.ask(OperationRequest(a, sequence, 1, Transact([], [Put(key, b"v")], [])))
+        await front.send(OperationRequest(a, sequence, 1, Transact([], [Put(key, b"v")], [])))
 
     async def scenario() -> None:
-        watching = asyncio.ensure_future(front.ask(WatchKeys("p/", 1, 4_000)))
+        watching = asyncio.ensure_future(front.send(WatchKeys("p/", 1, 4_000)))
         await asyncio.sleep(0)
         await put(1, "other")
         await asyncio.sleep(0)
@@ -316,8 +316,8 @@ def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front:
         await put(2, "p/1")
         found = await watching
         assert ([change.key for change in found.changes], found.next) == (["p/1"], 3)
-        assert (await front.ask(WatchKeys("p/", 3, 1))).changes == []
-        keys = await front.ask(ReadKeys("p/"))
+        assert (await front.send(WatchKeys("p/", 3, 1))).changes == []
+        keys = await front.send(ReadKeys("p/"))
         assert [item.key for item in keys.items] == ["p/1"]
 
     run(scenario())
@@ -334,7 +334,7 @@ def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster,
     seen: list[str] = []
     start = 11
     while len(seen) < len(keys):
-        page = run(front.ask(WatchKeys("", start, 0)))
+        page = run(front.send(WatchKeys("", start, 0)))
         assert len(msgspec.msgpack.encode(page)) < 65_000
         assert all(change.value is None for change in page.changes)
         seen += [change.key for change in page.changes]
@@ -350,7 +350,7 @@ def test_only_leader_serves_lock_requests(cluster: LockCluster, front: MasterStu
                     ListLocks(), ForceRelease("x", Token(1), "r"), ReadKeys(""), WatchKeys("", 1, 1),
                     OperationRequest(a, 1, 1, Release("x", 1))):  # fmt: skip
         with pytest.raises(JobrunnerError, match="not here"):
-            run(front.ask(message))
+            run(front.send(message))
 
 
 def test_transaction_with_oversized_response_is_rejected_before_applying(front: MasterStub) -> None:
@@ -358,15 +358,15 @@ def test_transaction_with_oversized_response_is_rejected_before_applying(front: 
     client = front.cluster.open()
     keys = [f"k{number}" for number in range(20)]
 
-    def ask(sequence: int, *steps: KeyStep) -> Any:
-        return run(front.ask(OperationRequest(client, sequence, sequence, Transact([], [*steps], []))))
+    def send(sequence: int, *steps: KeyStep) -> Any:
+        return run(front.send(OperationRequest(client, sequence, sequence, Transact([], [*steps], []))))
 
     for number, key in enumerate(keys):
-        ask(number + 1, Put(key, bytes(65_000)))
+        send(number + 1, Put(key, bytes(65_000)))
     with pytest.raises(Refused, match=r"20 steps take \d+ bytes"):
-        ask(100, *(Delete(key) for key in keys))
+        send(100, *(Delete(key) for key in keys))
     assert list(front.state.service.keys.items) == keys
-    found = ask(101, *(Delete(key) for key in keys[:16]))
+    found = send(101, *(Delete(key) for key in keys[:16]))
     assert len(msgspec.msgpack.encode(found)) < Settings().limits.frame_bytes_max
     assert list(front.state.service.keys.items) == keys[16:]
     assert not begin(

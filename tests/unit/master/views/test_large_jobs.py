@@ -150,9 +150,6 @@ def test_cluster_status_does_not_scan_all_tasks(state: MasterState) -> None:
         state.sessions.drain(session, on=False, reason="")
 
 
-# --- pagination -------------------------------------------------------------------------------------------------------
-
-
 def all_attempts(state: MasterState, request: GetAttempts) -> list[AttemptInfo]:
     found, pages = [], 0
     while pages == 0 or request.after:

@@ -88,9 +88,6 @@ def test_jobs_ahead_are_those_with_most_slots(cluster: FakeCluster) -> None:  # 
     assert job_status(cluster.state, cluster.state.jobs[JOB]).ahead == ()
 
 
-# --- time left -------------------------------------------------------------------------------------------------------
-
-
 def test_time_left_is_range_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
     """A point estimate that is off by half is worse than none."""
     start_job(cluster, workers=1, maps=40, reduces=0)
@@ -110,9 +107,6 @@ def test_time_left_is_unknown_before_stage_starts(cluster: FakeCluster) -> None:
     start_job(cluster, workers=1, maps=2, reduces=2)
     cluster.finish(*cluster.running("map")[0])
     assert time_left(cluster.state.jobs[JOB], 2) is None
-
-
-# --- workers and masters ---------------------------------------------------------------------------------------------
 
 
 def register(cluster: FakeCluster, directory: str, number: int, host: str) -> int:  # noqa: F811
@@ -199,9 +193,9 @@ def test_leader_tracks_worker_load_until_worker_is_lost(cluster: FakeCluster) ->
     """This reveals a full disk before tasks start failing."""
     session = cluster.register(0)
     load = WorkerLoad(1, 2, 3, 4, 0.5)
-    beat = WorkerHeartbeat(session, cluster.leader.epoch, 0, [])
-    cluster.leader.on_heartbeat(msgspec.structs.replace(beat, load=load), 0.0)
-    cluster.leader.on_heartbeat(beat, 0.0)
+    heartbeat = WorkerHeartbeat(session, cluster.leader.epoch, 0, [])
+    cluster.leader.on_heartbeat(msgspec.structs.replace(heartbeat, load=load), 0.0)
+    cluster.leader.on_heartbeat(heartbeat, 0.0)
     cluster.tick()
     assert worker_infos(cluster.state, set(), {}, cluster.leader.loads)[0].load == load
     cluster.propose(EndSession(session, "gone"))

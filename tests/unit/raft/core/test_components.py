@@ -29,9 +29,6 @@ from jobrunner.raft.core.progress import Progress, ProgressState, VoteResult, ma
 names = [MemberId(f"m{master_id}") for master_id in range(1, 8)]
 
 
-# --- quorums ---
-
-
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))
 def test_quorum_index_is_highest_index_on_majority(matches: list[int]) -> None:
     """Too high loses data; too low stalls progress."""
@@ -55,9 +52,6 @@ def test_tally_is_decided_only_when_outcome_cannot_change(count: int, votes: dic
 @given(st.integers(1, 9))
 def test_majorities_intersect(voters: int) -> None:
     assert 2 * majority(voters) > voters and majority(voters) <= voters
-
-
-# --- progress ---
 
 
 def test_probe_allows_one_message_in_flight() -> None:
@@ -106,9 +100,6 @@ def test_match_stays_below_next_and_never_decreases(events: list[tuple[str, int,
         elif progress.may_send(4, 1_000):
             progress.sent(progress.next + guess, bytes=100, bulk=False, now_ms=now_ms)
         assert before <= progress.match < progress.next
-
-
-# --- the log ---
 
 
 def make_log(terms: list[int], *, cache_bytes_max: int = 1 << 20) -> tuple[Log, list[Entry]]:
@@ -190,9 +181,6 @@ def test_committed_entry_is_never_replaced() -> None:
     log, _ = make_log([1, 1, 1])
     with pytest.raises(AssertionError):
         log.splice([Entry(2, 2, EntryKind.DATA)], committed=2)
-
-
-# --- messages ---
 
 
 @pytest.mark.parametrize(

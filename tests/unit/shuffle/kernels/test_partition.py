@@ -92,8 +92,8 @@ def test_digest_is_independent_of_batching() -> None:
     keys, values = encode_keys(texts), encode_keys(texts[::-1])
     whole = rows_digest(keys, values)
     for size in (1, 2, 3):
-        pieces = [(keys.slice(at, size), values.slice(at, size)) for at in range(0, len(texts), size)]
-        assert sum(rows_digest(*piece) for piece in pieces) % 2**64 == whole
+        chunks = [(keys.slice(at, size), values.slice(at, size)) for at in range(0, len(texts), size)]
+        assert sum(rows_digest(*chunk) for chunk in chunks) % 2**64 == whole
 
 
 @pytest.mark.parametrize("length", [1, 7, 8, 9, 16, 99, 256, 300])

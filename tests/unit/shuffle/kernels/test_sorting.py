@@ -65,9 +65,9 @@ def test_values_move_with_their_keys(count: int) -> None:
     rows = make_rows(pa.array([b"c", b"a", b"b"][:count], pa.binary()), pa.array([3, 1, 2][:count], pa.int64()))
     both = sorted(zip([b"c", b"a", b"b"][:count], [3, 1, 2][:count], strict=True))
     found = sort_rows(rows)
-    pieces = [row for piece in sorted_chunks(rows, sort_order(rows.column("key"))) for row in piece.to_pylist()]
+    chunks = [row for chunk in sorted_chunks(rows, sort_order(rows.column("key"))) for row in chunk.to_pylist()]
     assert [(row["key"], row["value"]) for row in found.to_pylist()] == both
-    assert [(row["key"], row["value"]) for row in pieces] == both
+    assert [(row["key"], row["value"]) for row in chunks] == both
 
 
 @settings(max_examples=30, deadline=None)
@@ -76,9 +76,9 @@ def test_fixed_and_variable_width_rows_are_gathered_alike(keys: list[bytes], sta
     """Fixed-width rows are gathered as a matrix, which must respect the slice offset."""
     for some in (keys, [key for key in keys if len(key) == 3]):
         rows = make_rows(pa.array(some, pa.binary()), pa.array(some, pa.binary())).slice(start)
-        pieces = list(sorted_chunks(rows, sort_order(rows.column("key"))))
-        assert [key for piece in pieces for key in piece.column("key").to_pylist()] == sorted(some[start:])
-        assert [value for piece in pieces for value in piece.column("value").to_pylist()] == sorted(some[start:])
+        chunks = list(sorted_chunks(rows, sort_order(rows.column("key"))))
+        assert [key for chunk in chunks for key in chunk.column("key").to_pylist()] == sorted(some[start:])
+        assert [value for chunk in chunks for value in chunk.column("value").to_pylist()] == sorted(some[start:])
         assert sort_rows(rows).column("key").to_pylist() == sorted(some[start:])
 
 

@@ -440,9 +440,6 @@ def words_of(module: str) -> Any:
     return importlib.import_module(module).words
 
 
-# --- stops, crashes and sessions -------------------------------------------------------------------------------------
-
-
 def leaves_a_child(line: str) -> Any:
     """Write the pids of this process and a grandchild, then run forever."""
     import os

@@ -23,12 +23,12 @@ class Masters:
     """Fake masters that accept every report."""
 
     def __init__(self, answer: msgspec.Struct | None = None) -> None:
-        self.told: list[Any] = []
+        self.received: list[Any] = []
         self._answer = answer or Ack()
 
     async def call(self, message: Any, **times: float) -> msgspec.Struct:
         assert len(msgspec.msgpack.encode(message)) < FRAME
-        self.told.append(message)
+        self.received.append(message)
         return self._answer
 
 
@@ -49,7 +49,7 @@ def test_lost_output_report_is_truncated_to_fit(settings: Settings) -> None:
         session = MasterSession(nobody, Attempts(1), masters, nobody, settings)
         session.report_lost(AttemptId(JOB, StageName("reduce"), 0, 0), lost, LossKind.MISSING)
         await session._report()
-        (report,) = masters.told
+        (report,) = masters.received
         assert 500 < len(report.lost) < 5_000 and report.lost == lost[: len(report.lost)]
 
     asyncio.run(main())
@@ -67,7 +67,7 @@ def test_long_log_tail_is_truncated_in_report(letter: str) -> None:
         nobody: Any = SimpleNamespace(perform=lambda actions: None)
         settings = Settings(limits=LimitsSection(frame_bytes_max=FRAME))
         await MasterSession(nobody, core, masters, nobody, settings)._report()
-        assert masters.told[0].items[0].tail.endswith(letter * 5_000 + "end")
+        assert masters.received[0].items[0].tail.endswith(letter * 5_000 + "end")
 
     asyncio.run(main())
 
@@ -81,7 +81,7 @@ def test_cancellation_is_not_lost_when_heartbeat_is_due(turns: int) -> None:
         nobody: Any = None
         session = MasterSession(nobody, Attempts(1), masters, nobody, Settings())
         beating = asyncio.create_task(session._send_heartbeats())
-        while not masters.told:
+        while not masters.received:
             await asyncio.sleep(0)
         session.send_heartbeat()
         for _ in range(turns):

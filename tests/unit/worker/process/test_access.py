@@ -109,10 +109,13 @@ def test_input_paths_list_exactly_the_maps_that_read_them(
     splits = plan_splits([file.bytes for file in files], split_bytes=split_bytes, files_max=files_max)
     paths = group_inputs(files, splits)
     assert len(paths) <= INPUT_PATHS_MAX and all(files[path.file].bytes for path in paths)
-    for partition, pieces in enumerate(splits):
-        read = {path_of_file(paths, piece.file) for piece in pieces}
+    for partition, ranges in enumerate(splits):
+        read = {path_of_file(paths, file_range.file) for file_range in ranges}
         assert read == {number for number, path in enumerate(paths, 1) if path.first <= partition < path.last}
-        assert all(files[piece.file].url.startswith(paths[path_of_file(paths, piece.file) - 1].url) for piece in pieces)
+        assert all(
+            files[file_range.file].url.startswith(paths[path_of_file(paths, file_range.file) - 1].url)
+            for file_range in ranges
+        )
 
 
 def test_many_directories_are_grouped_by_parent_input() -> None:
