@@ -161,7 +161,7 @@ def main() -> int:
                 path = options.out / f"{peer}-{measure}-{number}.json"
                 results[peer][measure].append(run_bench(options, peer, python, measure, path))
                 print(f"{measure} round {number + 1}: {peer} done", file=sys.stderr, flush=True)
-    print(f"{os.cpu_count()} processors, {os.uname().sysname} {os.uname().release}, Python {sys.version.split()[0]}\n")
+    print(f"{os.cpu_count()} CPUs, {os.uname().sysname} {os.uname().release}, Python {sys.version.split()[0]}\n")
     print(table(results, measures))
     return 0
 

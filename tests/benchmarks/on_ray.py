@@ -151,7 +151,7 @@ def peer(asked: argparse.Namespace, name: str, data: Words, output: Path, count:
 
 def show(asked: argparse.Namespace, rows: Rows) -> None:
     print(f"{asked.mib} MiB, median (least to most) of {asked.rounds}; load {os.getloadavg()[0]:.1f} on "
-          f"{os.cpu_count()} processors")  # fmt: skip
+          f"{os.cpu_count()} CPUs")  # fmt: skip
     for name, seconds in sorted(rows.items()):
         print(f"{rows.median(name):8.2f} s  ({min(seconds):.2f} to {max(seconds):.2f})  {name}")
     for count in asked.nodes:

@@ -144,7 +144,7 @@ def main() -> int:
                 gaps_s = [measure(cluster, root / f"{title} {number}") for number in range(options.rounds)]
                 ms = [gap_s * 1000 for gap_s in gaps_s]
                 print(f"{title}: median {statistics.median(ms):.0f} ms, min {min(ms):.0f}, max {max(ms):.0f}, "
-                      f"of {len(ms)} on {os.cpu_count()} processors", flush=True)  # fmt: skip
+                      f"of {len(ms)} on {os.cpu_count()} CPUs", flush=True)  # fmt: skip
     return 0
 
 

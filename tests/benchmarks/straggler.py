@@ -172,7 +172,7 @@ def main() -> int:
                 found.add(result["words"])
                 print(f"round {number}, {python}, {case}: {result}", flush=True)
     assert len(found) == 1, f"outputs differ: {found} words"
-    print(f"on {os.cpu_count()} processors, medians of {options.rounds}:")
+    print(f"on {os.cpu_count()} CPUs, medians of {options.rounds}:")
     for python in builds:
         alone, with_slow = (statistics.median(seconds[python, case]) for case in _CASES)
         print(f"{python}: {alone:.1f} s on 3 workers, {with_slow:.1f} s with a slow one: {with_slow / alone:.2f} x")

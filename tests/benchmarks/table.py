@@ -213,7 +213,7 @@ def machine(kept: dict[str, dict[str, Any]], venvs: Path) -> str:
     versions += [f"Hadoop {hadoop[0].stem.rpartition('-')[2]}"] if hadoop else []
     disturbed = max((row["other_max"] for rows in kept.values() for row in rows.values() if row["ok"]), default=0.0)
     return (
-        f"{os.cpu_count()} processors ({model[1] if model else platform.machine()}), {memory:.0f} GiB, "
+        f"{os.cpu_count()} CPUs ({model[1] if model else platform.machine()}), {memory:.0f} GiB, "
         f"Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}; {', '.join(versions)}; "
         f"at most {disturbed:.0%} of the machine went to anything else."
     )

@@ -55,7 +55,7 @@ os._exit(0)
 Figures = dict[str, float]  # In seconds.
 
 
-def processor_s(cluster: LocalCluster) -> float:
+def cpu_s(cluster: LocalCluster) -> float:
     """Return the CPU time of this process and the cluster's processes, including those that have exited."""
     seconds = time.process_time()
     for daemon in (psutil.Process(one.pid) for one in (*cluster.masters, *cluster.workers)):
@@ -69,9 +69,9 @@ def run_warm_jobs(source: Path, output: Path) -> Figures:
     """Measure the version that this process has imported."""
     with LocalCluster(3, 1, 2) as cluster:
         count_again(cluster, source, output.with_name("first"), parts=4, repeat=2)
-        before_s = processor_s(cluster)
+        before_s = cpu_s(cluster)
         median_s = count_again(cluster, source, output, parts=4, repeat=_JOBS)["warm_job_median_s"]
-        return {"time": median_s, "processor": (processor_s(cluster) - before_s) / _JOBS}
+        return {"time": median_s, "processor": (cpu_s(cluster) - before_s) / _JOBS}
 
 
 def run_lock_writes() -> Figures:
@@ -88,11 +88,11 @@ def run_lock_writes() -> Figures:
         async with AsyncClient.of(cluster.client) as client:
             await lock_repeatedly(client, "warm-up", 50)
             for clients, pairs in _LOCK_PAIRS.items():
-                before_s, began = processor_s(cluster), time.perf_counter()
+                before_s, began = cpu_s(cluster), time.perf_counter()
                 await asyncio.gather(*(lock_repeatedly(client, f"lock-{n}", pairs) for n in range(clients)))
                 thousands = 2 * clients * pairs / 1000
                 figures[f"time/{clients}"] = (time.perf_counter() - began) / thousands
-                figures[f"CPU/{clients}"] = (processor_s(cluster) - before_s) / thousands
+                figures[f"CPU/{clients}"] = (cpu_s(cluster) - before_s) / thousands
         return figures
 
     with LocalCluster(3, 0) as cluster:
