@@ -188,7 +188,7 @@ class JobOptions(TypedDict, total=False):
             Priority.NORMAL.value,
         ),
     ]
-    slots_max: Annotated[int | None, Option(integer(1), "Maximum slots used at once.", shown_default="no limit")]
+    slots_max: Annotated[int | None, Option(integer(1, 10**9), "Maximum slots used at once.", shown_default="no limit")]
     user: Annotated[str, Option(_NAME, "Submit on behalf of another user, using their share of the slots.", "")]
 
 

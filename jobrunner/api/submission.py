@@ -187,11 +187,13 @@ def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
 
     stages, options = job.stages, request.options
     reducers = options["reducers"] if options["reducers"] is not None else int(any(one.is_reduce for one in stages))
+    name = job.name or options["name"] or _function_name(job.first.map)
+    check_utf8("name", [name])
     first, *more = zip(request.input, (input_format(source.format) for source in job.sources), strict=False)
     return job_spec(
         {
             "job": request.job_id,
-            "name": job.name or options["name"] or _function_name(job.first.map),
+            "name": name,
             "inputs": first[0],
             "output": request.output,
             "reducers": reducers,

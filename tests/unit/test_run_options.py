@@ -9,6 +9,7 @@ import typer
 from typer.testing import CliRunner
 
 from jobrunner import Client, Job
+from jobrunner.api.submission import make_request, validate
 from jobrunner.cli.app import make_app
 from jobrunner.cli.options import JobArguments, takes_job
 from jobrunner.errors import SpecError
@@ -152,3 +153,9 @@ def test_priority_may_be_enum_member() -> None:
 def test_error_names_invalid_option(name: str, value: object) -> None:
     with pytest.raises(SpecError, match=rf"^{name}: found .*, allowed: "):
         resolve_options(RunOptions, {"output": "out", name: value})
+
+
+@pytest.mark.parametrize(("name", "value"), [("name", "a\udcff"), ("slots_max", 1 << 64)])
+def test_value_that_cannot_be_sent_is_rejected_by_name(name: str, value: Any) -> None:
+    with pytest.raises(SpecError, match=f"^{name}: found"):
+        validate(JOB, make_request(JOB, input="in", output="out", **{name: value}))
