@@ -185,6 +185,7 @@ class JobDefinition:
     reuse_processes: bool = False
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
     _graph: "tuple[StageNode, ...]" = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
+    _named: dict[tuple[int, str], InputFormat] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         read_resource_request(self.cpus, self.memory, self.gpus)
@@ -229,8 +230,19 @@ class JobDefinition:
     def sources(self) -> tuple[Input, ...]:
         """The `inputs` with formats and map functions resolved, or a single Input without URLs if there are none."""
         if not self.inputs:
-            return (Input((), input_format(self.input_format), self.first.map),)
-        return tuple(Input(one.urls, input_format(one.format), one.map or self.first.map) for one in self.inputs)
+            return (Input((), self._format_of(0, self.input_format), self.first.map),)
+        return tuple(
+            Input(one.urls, self._format_of(index, one.format), one.map or self.first.map)
+            for index, one in enumerate(self.inputs)
+        )
+
+    def _format_of(self, index: int, format: InputFormat | str) -> InputFormat:
+        """Resolve an input's format. A name is resolved once, so that the object that plans the splits also ships."""
+        if not isinstance(format, str):
+            return input_format(format)
+        if (index, format) not in self._named:
+            self._named[index, format] = input_format(format)
+        return self._named[index, format]
 
     @property
     def has_uniform_inputs(self) -> bool:
@@ -238,7 +250,7 @@ class JobDefinition:
         first, *others = self.sources
         if others and self._graph:  # Each input belongs to a different stage.
             return False
-        given = [source.format for source in self.inputs]  # Each use of a name creates a new format object.
+        given = [source.format for source in self.inputs]  # Each input with a name has its own format object.
         is_same = all(other.format == first.format for other in others) or given.count(given[0]) == len(given)
         return is_same and all(other.map is first.map for other in others)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import io
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import lru_cache
@@ -481,7 +481,7 @@ class _YieldedRecords(RecordReader):
     """
 
     def __init__(self, items: Iterable[Any], context: ReadContext) -> None:
-        self._items, self._progress = items, context.progress
+        self._items, self._progress = _items_of(items), context.progress
 
     def __iter__(self) -> Iterator[list[Any]]:
         for chunk in self._chunks():
@@ -512,6 +512,17 @@ class _YieldedRecords(RecordReader):
                 yield records
                 records, size = [], 0
         yield from [records] if records else ()
+
+
+def _items_of(result: Any) -> Iterator[Any]:
+    """Yield the records and tables in the result of a format's `read` or `read_split`. Raises TypeError."""
+    if isinstance(result, pa.RecordBatch | pa.Table):  # Iteration would give its columns.
+        yield result
+    elif isinstance(result, str | bytes | bytearray | Mapping) or type(result).__name__.endswith("DataFrame"):
+        # Iteration would give characters, bytes, names or columns.
+        raise TypeError(f"the format returned a {type(result).__name__}, expected records or an Arrow table")
+    elif not isinstance(returned := (yield from result), bool | None):
+        raise TypeError(f"the format's generator returned {returned!r:.100}: yield records instead of returning them")
 
 
 def _size_of(record: Any) -> int:

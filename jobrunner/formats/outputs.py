@@ -7,6 +7,7 @@ open_output ──► OutputFormat.read_back ──► records
 from __future__ import annotations
 
 import gc
+import inspect
 import io
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -245,6 +246,9 @@ def _open_writer(format: OutputFormat, sink: _Sink, schema: str) -> tuple[PartWr
     writer = format.open(cast(BinaryIO, stream), schema)
     if not isinstance(writer, RecordWriter):
         raise TaskError(f"{type(format).__name__}.open() returned {writer!r:.100}, expected a jobrunner.RecordWriter")
+    for name in ("write", "close"):
+        if inspect.isgeneratorfunction(method := getattr(writer, name)) or inspect.iscoroutinefunction(method):
+            raise TaskError(f"{type(writer).__name__}.{name}() would never run, because it is async or has a yield")
     return PartWriter(writer), weakref.ref(stream)
 
 

@@ -10,6 +10,7 @@ A format's module is imported only when the format is used.
 
 import importlib
 import inspect
+import pickle
 import re
 import sys
 from typing import TYPE_CHECKING, Any
@@ -174,9 +175,18 @@ def _encode_options(format: object) -> str:
         data = msgspec.json.encode(options)
         decoded = msgspec.json.decode(data)
         rebuilt = type(format)(**decoded)
-        return data.decode() if options == decoded == {name: getattr(rebuilt, name) for name in names} else ""
+        is_same = options == decoded == {name: getattr(rebuilt, name) for name in names}
+        return data.decode() if is_same and _has_same_attributes(format, rebuilt) else ""
     except Exception:  # The constructor and the comparisons are third-party code.
         return ""
+
+
+def _has_same_attributes(one: object, other: object) -> bool:
+    """Compare the attributes of two objects. Those that do not define equality are compared by their pickles."""
+    first, second = getattr(one, "__dict__", {}), getattr(other, "__dict__", {})
+    return first.keys() == second.keys() and all(
+        value == second[name] or pickle.dumps(value) == pickle.dumps(second[name]) for name, value in first.items()
+    )
 
 
 def stored_format(entry: FormatEntry | None, part_name: str) -> OutputFormat:

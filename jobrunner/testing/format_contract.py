@@ -49,10 +49,13 @@ def check_input_format(
     """
     format, url = pickle.loads(pickle_code(input_format(format))), os.fspath(source)
     assert isinstance(format, InputFormat)
+    is_splittable = isinstance(format, FileInputFormat) and not format.check_files([stat_input(url)], ReadContext())
     records = _read(format, url)
+    reused = deepcopy(format)
     _require(bool(records), f"{url} has no records, so it cannot test the format")
     _require_same(records, records if expected is None else list(expected), "the records are not the expected ones")
-    _require_same(_read(format, url), records, "a second read gives other records")
+    for _ in range(2):  # A task that reads several small files uses one object for all of them.
+        _require_same(_read(format, url, copy=lambda _: reused), records, "a second read gives other records")
     try:
         rows = sum(map(len, _read(format, url, batches=True)))
         _require(rows == len(records), f"a @batch function receives {rows} rows for {len(records)} records")
@@ -61,7 +64,7 @@ def check_input_format(
     if not isinstance(format, FileInputFormat):
         return
     file = stat_input(url)
-    if not format.check_files([file], ReadContext()):
+    if is_splittable:
         for offset in _offsets(file.bytes):
             _require_same(
                 _read(format, url, [offset]), records, f"a split boundary at byte {offset} changes the records"
@@ -127,7 +130,7 @@ class _Part:
 
     def round_trip(self, count: int, write: Callable[[PartWriter], None]) -> list[Any]:
         file = io.BytesIO()
-        with writing(OutputPlan("", "error", self._format, self._format.extension), file) as writer:
+        with writing(OutputPlan("", "error", deepcopy(self._format), self._format.extension), file) as writer:
             write(writer)
         _require(writer.records == count, f"the writer counted {writer.records} of {count} pairs")
         self._types = json.loads(writer.stats.schema or writer.stats.types or "[]")
@@ -139,7 +142,7 @@ class _Part:
             return _read(self._reader, str(self.path))
         file = InputFile(str(self.path), len(data), -1)
         part = StoredPart(self.path.name, file, self._types, lambda: iter([data]), lambda: io.BytesIO(data))
-        return list(self._format.read_back(part))
+        return list(deepcopy(self._format).read_back(part))
 
 
 def _reusing(pairs: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
@@ -159,15 +162,25 @@ def _write_columns(writer: PartWriter, pairs: list[tuple[Any, Any]]) -> None:
         writer.write_pairs(pairs)
 
 
-def _read(format: InputFormat, url: str, boundaries: Iterable[int] = (), *, batches: bool = False) -> list[Any]:
-    """Return all records, or all batches, of the splits with these boundaries."""
+def _read(
+    format: InputFormat,
+    url: str,
+    boundaries: Iterable[int] = (),
+    *,
+    batches: bool = False,
+    copy: Callable[[Any], Any] = deepcopy,
+) -> list[Any]:
+    """Return all records, or all batches, of the splits with these boundaries.
+
+    Each split gets its own copy of the format, as each task does.
+    """
     context = ReadContext(batches=batches)
     if isinstance(format, FileInputFormat):
         file = stat_input(url)
         ranges = pairwise(sorted({0, *boundaries, file.bytes}))
-        readers = [open_range(format, ByteRange(file, start, end, context)) for start, end in ranges]
+        readers = [open_range(copy(format), ByteRange(file, start, end, context)) for start, end in ranges]
     else:
-        readers = [open_split(format, split, context) for split in format.splits([url], context)]
+        readers = [open_split(copy(format), split, context) for split in list(format.splits([url], context))]
     if batches:
         return [batch for reader in readers for batch in reader.batches()]
     return [record for reader in readers for records in reader for record in records]

@@ -82,6 +82,8 @@ class Numbers(FileInputFormat, OutputFormat):
         return True
 
     def read(self, stream: Any, byte_range: Any) -> Iterator[Any]:
+        if self.bug == "remembers":  # Like a header that only the first range reads.
+            self.base = 0 if byte_range.start == 0 else getattr(self, "base", 100)
         first = byte_range.start // 16 if self.bug == "repeats" else -(-byte_range.start // 16)
         for offset in range(16 * first, byte_range.end, 16):
             stream.seek(offset)
@@ -89,7 +91,7 @@ class Numbers(FileInputFormat, OutputFormat):
             if len(data) < 16 and self.bug == "drops":
                 return
             key, value = struct.unpack("qq", data.ljust(16, b"\0") if self.bug == "pads" else data)
-            yield key, [value]
+            yield key + getattr(self, "base", 0), [value]
 
     def open(self, stream: Any, schema: str) -> RecordWriter:
         return NumberWriter(stream, self.bug)
@@ -124,6 +126,7 @@ def test_correct_format_passes() -> None:
     ("bug", "message"),
     [
         ("repeats", "a split boundary at byte 1 "),
+        ("remembers", "a split boundary at byte 1 "),
         ("drops", "3 bytes raises no error"),
         ("pads", "1 bytes changes a record"),
         ("keeps", "modifies later"),

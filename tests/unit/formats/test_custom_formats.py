@@ -7,6 +7,7 @@ import io
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.metadata import EntryPoint
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,11 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
+from jobrunner.api.shipping.pickling import _custom_formats
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.manifest import Manifest, encode_manifest, listed_names
 from jobrunner.errors import BadInput
-from jobrunner.formats import inputs
+from jobrunner.formats import inputs, registry
 from jobrunner.formats.outputs import writing
 from jobrunner.formats.registry import BUILT_IN, describe_format, load_format, output_format, stored_format
 from jobrunner.protocol.values import EndCause
@@ -105,6 +107,73 @@ def test_rows_and_tables_get_partition_columns_and_decompression(tmp_path: Path,
     (tmp_path / "day=1/x.gz").write_bytes(gzip.compress(b"ab"))
     format = Reads(lambda stream: [{"n": stream.read(1)}, pa.table({"n": [stream.read(1)]})])
     assert read(format, tmp_path / "day=1/x.gz", batches=batches) == [{"n": b"a", "day": "1"}, {"n": b"b", "day": "1"}]
+
+
+@pytest.mark.parametrize("make", [pa.table, pa.record_batch])
+def test_returned_table_is_read_as_rows(path: Path, make: Any) -> None:
+    assert read(Reads(lambda stream: make({"n": [1, 2]})), path) == [{"n": 1}, {"n": 2}]
+
+
+def returns_from_generator(stream: Any) -> Any:
+    yield stream.readline()
+    return [stream.readline()]
+
+
+def returns_data_frame(stream: Any) -> Any:
+    return pytest.importorskip("pandas").DataFrame({"n": [1]})
+
+
+@pytest.mark.parametrize(
+    "function", [lambda stream: stream.read(), lambda stream: {"n": 1}, returns_data_frame, returns_from_generator]
+)
+def test_result_that_is_not_records_is_rejected(path: Path, function: Any) -> None:
+    with pytest.raises(TypeError, match="returned"):
+        read(Reads(function), path)
+
+
+class Stateful(jr.InputFormat, jr.OutputFormat):
+    extension = ".txt"
+
+    def __init__(self, rows: int = 0) -> None:
+        self.rows, self.decoder = rows, Reads(None)  # An attribute without __eq__.
+
+    def splits(self, urls: Any, context: jr.ReadContext) -> Any:
+        self.rows = 3
+        return [jr.InputSplit("all")]
+
+    def read_split(self, split: jr.InputSplit, context: jr.ReadContext) -> Any:
+        return range(self.rows)
+
+
+@pytest.fixture
+def registered(monkeypatch: pytest.MonkeyPatch) -> None:
+    point = EntryPoint("stateful", f"{__name__}:Stateful", registry.ENTRY_POINT_GROUP)
+    monkeypatch.setattr(registry, "_entry_points", lambda: [point])
+
+
+@pytest.mark.usefixtures("registered")
+def test_named_format_ships_with_state_from_splits(tmp_path: Path) -> None:
+    job = jr.Job(map=str.split, input_format="stateful")
+    prepare(job, make_request(job, input="db", output=tmp_path / "out"), resolve_settings({}), slots=lambda: 1)
+    assert _custom_formats(job)[0].rows == 3
+
+
+@pytest.mark.usefixtures("registered")
+def test_format_is_recorded_by_name_only_if_options_reproduce_it() -> None:
+    format = Stateful(5)
+    assert registry.manifest_entry("", format) == FormatEntry("", "stateful", '{"rows":5}')
+    format.decoder.function = "changed"
+    assert registry.manifest_entry("", format).type.startswith("class:")
+
+
+@pytest.mark.parametrize("name", ["write", "close"])
+def test_writer_method_that_would_never_run_is_rejected(name: str) -> None:
+    async def method(*arguments: Any) -> None:
+        pass
+
+    format = Writes(lambda stream, format, writer: setattr(writer, name, method))
+    with pytest.raises(jr.TaskError, match="never run"), writing(OutputPlan("", "error", format, ".txt"), io.BytesIO()):
+        pass
 
 
 def forgiving(stream: Any) -> Iterator[bytes]:
