@@ -138,10 +138,12 @@ class Count(BuiltinReducer, frozen=True):
 
 def _holds_nan(values: list[Any]) -> bool:
     """Return True if any value is a NaN, or has one among the items or dataclass fields that `<` compares."""
-    for _ in range(_DEPTH_MAX):
+    for depth in range(_DEPTH_MAX):
         kinds: set[Any] = set(map(type, values)) - _WITHOUT_NAN
         if not kinds:
             break
+        if depth > 1:  # Objects that refer to each other would multiply at every level.
+            values = list(dict(zip(map(id, values), values, strict=True)).values())
         items: list[Any] = []
         for kind in kinds:
             some = [value for value in values if type(value) is kind]
@@ -149,7 +151,7 @@ def _holds_nan(values: list[Any]) -> bool:
                 items += chain.from_iterable(some)
             elif is_dataclass(kind):
                 names = [field.name for field in fields(kind) if field.compare]
-                items += [getattr(value, name) for value in some for name in names]
+                items += [getattr(value, name, None) for value in some for name in names]
             elif issubclass(kind, Number) and any(map(ne, some, some)):
                 return True
         values = items

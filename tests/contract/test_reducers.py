@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from fractions import Fraction
 from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import DEFAULT, patch
 
 import pytest
 from hypothesis import given, settings
@@ -185,6 +186,21 @@ def check_nans(maps: list[Pairs], wrap: Callable[[Any], Any]) -> None:
 def test_values_that_hold_nan_are_skipped_unless_there_are_no_others() -> None:
     """A NaN compares false with everything, so one at the start of a split would hide the rest of that split."""
     check_nans()
+
+
+@dataclass
+class Node:
+    links: list["Node"]
+    unset: int = field(init=False)
+
+
+def test_search_for_nans_handles_cycles_and_unset_fields() -> None:
+    """There are 9 ** 7 paths to the end of the search, but only one node."""
+    node = Node([])
+    node.links += [node] * 9
+    with patch("jobrunner.functions.reducers.getattr", wraps=getattr, create=True) as reads:
+        reads.side_effect = [DEFAULT] * 100  # Any further call fails.
+        assert Max().fold([(1, node), (2, node)])[0] == 2
 
 
 @pytest.mark.parametrize(
