@@ -221,7 +221,7 @@ def normalize_key(key: Any) -> Any:
         return tuple(map(normalize_key, key))
     if base is datetime:
         plain = datetime.combine(key, key.timetz()).replace(fold=0)
-        return plain if plain.utcoffset() is None or _depends_on_fold(plain) else plain.astimezone(UTC)
+        return plain if plain.utcoffset() is None or _depends_on_fold(plain) else _in_utc(plain)
     if base is date:
         return date.fromordinal(key.toordinal())
     if base not in (float, Decimal, Fraction):
@@ -233,6 +233,16 @@ def normalize_key(key: Any) -> Any:
     if exact.denominator == 1:
         return exact.numerator
     return float(exact) if abs(exact) < _TOP and float(exact) == exact else exact
+
+
+def _in_utc(key: datetime) -> datetime:
+    """Convert an aware datetime to UTC, or to the most extreme offset if UTC is beyond the years 1 to 9999."""
+    since_epoch = key - _UTC_EPOCH
+    try:
+        return _UTC_EPOCH + since_epoch
+    except OverflowError:
+        offset = (timedelta(days=1) - _MICROSECOND) * (1 if key.year == 1 else -1)
+        return _EPOCH.replace(tzinfo=timezone(offset)) + (since_epoch + offset)
 
 
 def has_native_order(keys: Sequence[Any]) -> bool:

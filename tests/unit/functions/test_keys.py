@@ -64,6 +64,14 @@ def test_equal_keys_share_encoding_and_normal_form(equal: list[Any]) -> None:
     assert len({repr(normalize_key(key)) for key in equal}) == 1
 
 
+@pytest.mark.parametrize(("limit", "sign"), [(datetime.min, 1), (datetime.max, -1)])
+def test_instant_beyond_range_of_utc_has_normal_form(limit: datetime, sign: int) -> None:
+    """Such times serve as sentinels, and `astimezone` raises OverflowError for them."""
+    hour = timedelta(hours=sign)
+    equal = [limit.replace(tzinfo=timezone(hour)), (limit + hour).replace(tzinfo=timezone(2 * hour))]
+    assert normalize_key(equal[0]) == equal[0] and repr(normalize_key(equal[0])) == repr(normalize_key(equal[1]))
+
+
 def test_times_around_clock_changes_are_equal_as_in_dict() -> None:
     """Python treats a repeated or skipped local time as equal only to itself in the same zone, whatever its fold."""
     berlin, paris = ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Paris")
