@@ -16,9 +16,9 @@ import copyreg
 import io
 import pickle
 from collections.abc import Sequence
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
-from functools import cache
+from functools import cache, partial
 from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -30,6 +30,8 @@ _MEMO_MAX = 32  # The memo is copied for each row.
 _UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
 _SEPARATOR = b"\xf7row\x91end\xc0"  # It does not overlap itself, so a value that contains it can only add matches.
 _PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
+_KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
+_PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__getinitargs__")
 
 _shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
 
@@ -39,6 +41,7 @@ def register_classes(classes: Sequence[type]) -> None:
     _shared[:] = dict.fromkeys([*_COMMON, *classes])
     _initial_memo.cache_clear()
     _prelude.cache_clear()
+    _own_reducers.cache_clear()
 
 
 def _shared_object(index: int) -> Any:
@@ -62,6 +65,35 @@ def _prelude() -> bytes:
     return b"".join([*opcodes, pickle.POP])
 
 
+@cache
+def _own_reducers() -> dict[type, Any]:
+    """Return a dispatch table for the job's subclasses of key types that have a constructor but no pickling methods.
+
+    Pickle would call that constructor with the finished value, which fails or converts the value a second time.
+    """
+    return {
+        kind: partial(_reduce_subclass, base)
+        for kind in _shared[len(_COMMON) :]
+        for base in _KEY_BASES
+        if issubclass(kind, base)
+        and (kind.__new__ is not base.__new__ or base is tzinfo)
+        and all(getattr(kind, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
+    }
+
+
+def _reduce_subclass(base: type, value: Any) -> Any:
+    arguments = () if base is tzinfo else value.__getnewargs__()
+    return _new_instance, (base, type(value), *arguments), value.__getstate__()
+
+
+def _new_instance(base: Any, kind: type, *arguments: Any) -> Any:
+    return base.__new__(kind, *arguments)
+
+
+def _dispatch_table() -> dict[type, Any]:
+    return {ZoneInfo: _reduce_zone, **_own_reducers(), **copyreg.dispatch_table}
+
+
 class RowPickler:
     """A converter of values to rows. Its methods raise BadValue for a value that cannot be pickled."""
 
@@ -69,7 +101,7 @@ class RowPickler:
         self._written: list[bytes] = []
         self._memo = _initial_memo()
         self._pickler = pickle.Pickler(SimpleNamespace(write=self._written.append), 3, fix_imports=False)
-        self._pickler.dispatch_table = {ZoneInfo: _reduce_zone, **copyreg.dispatch_table}
+        self._pickler.dispatch_table = _dispatch_table()
 
     def dump(self, value: Any) -> bytes:
         """Return the row for a value as it is now."""
@@ -122,8 +154,10 @@ class _Nested:
 
     def __init__(self, value: Any) -> None:
         self._file = io.BytesIO()
+        pickler = _NumberingPickler(self._file, 5)
+        pickler.dispatch_table = _dispatch_table()
         try:
-            _NumberingPickler(self._file, 5).dump(value)
+            pickler.dump(value)
         except _UNPICKLABLE as error:
             raise BadValue(f"value {_shown(value)} cannot be pickled: {error}") from error
 

@@ -5,6 +5,7 @@ import math
 import pickle
 import zlib
 from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta, tzinfo
 from fractions import Fraction
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,6 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from jobrunner import Job
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import UnsupportedKey, encode_keys
 from jobrunner.functions.reducers import (
@@ -37,6 +39,7 @@ from jobrunner.shuffle.files.blocks import read_index
 from jobrunner.shuffle.kernels.partition import hash_column, partition_of
 from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
 from jobrunner.shuffle.map_side.writer import BlockSummary
+from jobrunner.testing import run_inline
 from tests.support.shuffle_pipeline import (
     EQUAL_KEYS,
     Pairs,
@@ -303,6 +306,44 @@ def test_references_within_value_are_preserved() -> None:
     (pairs,), _ = run([[("k", (shared, shared)), ("k", cyclic), ("k", (shared, shared))]], 1, collect)
     first, second, third = pairs[0][1]
     assert first[0] is first[1] and second[0] is second and third[0] is not first[0]
+
+
+class Hashtag(str):
+    def __new__(cls, word: str) -> "Hashtag":
+        return super().__new__(cls, "#" + word)
+
+
+class Price(float):
+    currency: str
+
+    def __new__(cls, amount: float, currency: str) -> "Price":
+        price = super().__new__(cls, amount)
+        price.currency = currency
+        return price
+
+
+class Offset(tzinfo):
+    def __init__(self, hours: int) -> None:
+        self.hours = hours
+
+    def utcoffset(self, when: datetime | None) -> timedelta:
+        return timedelta(hours=self.hours)
+
+    dst = tzname = lambda self, when: None
+
+
+def test_constructor_of_key_subclass_is_not_called_again() -> None:
+    """Pickle would pass it the finished value, which here adds a second "#" or lacks an argument."""
+
+    def emit(word: str) -> Iterator[tuple[Any, Any]]:
+        key = Hashtag(word), Price(1.5, "EUR"), datetime(2026, 1, 1, tzinfo=Offset(2))
+        yield key, key
+
+    def show(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+        for tag, price, when in (key, *values):
+            yield f"{type(tag).__name__} {tag}", f"{price} {price.currency} {when:%z}"
+
+    assert run_inline(Job(map=emit, reduce=show, sort_values=True), ["a"]) == [("Hashtag #a", "1.5 EUR +0200")] * 2
 
 
 def test_digest_is_independent_of_emission_order_and_identity(tmp_path: Path) -> None:
