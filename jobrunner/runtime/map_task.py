@@ -33,6 +33,7 @@ from jobrunner.runtime.reduce_task import bad_records_run, write_bad_records
 from jobrunner.runtime.user_code import (
     ProgressMeter,
     RecordCursor,
+    StepTimer,
     UserCodeError,
     name_function_in_errors,
     next_step,
@@ -40,7 +41,7 @@ from jobrunner.runtime.user_code import (
     summary,
 )
 from jobrunner.shuffle.files.blocks import block_file
-from jobrunner.shuffle.kernels.groups import read_once
+from jobrunner.shuffle.kernels.groups import Groups, read_once
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.timing import phase, phased, stopwatch
@@ -109,6 +110,7 @@ def _map_to_blocks(
         None if shuffle.cuts is not None else code.partition,
         is_reduced=code.reduce is not None,
         cuts=shuffle.cuts,
+        groups=Groups(StepTimer(mapper.task.progress)),
     )
     mapper.write_to(writer)
     mapper.task.progress()

@@ -28,7 +28,7 @@ from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, Distin
 from jobrunner.functions.user_function import BadPair, prepare_function
 from jobrunner.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
 from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
-from jobrunner.shuffle.kernels.groups import Groups, sorted_values
+from jobrunner.shuffle.kernels.groups import NO_KEY, Groups, sorted_values
 from jobrunner.shuffle.kernels.key_counts import count_rows
 from jobrunner.shuffle.map_side.batch_rows import CountedKeys, bare_rows, column_keys, distinct_values, rows_of
 from jobrunner.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
@@ -39,8 +39,13 @@ _TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed a 
 _SINGLES_MAX = 10_000  # If more keys in a buffer have a single value, they bypass the combine function.
 
 
-def combiner_for(combine: Combine | None, bytes_max: int, *, merges_keys: bool, sorts_values: bool) -> "NoCombiner":
-    """Return the combiner for a job's `combine`, with a buffer of `bytes_max`. See PairBuffer for `merges_keys`."""
+def combiner_for(
+    combine: Combine | None, bytes_max: int, groups: Groups, *, merges_keys: bool, sorts_values: bool
+) -> "NoCombiner":
+    """Return the combiner for a job's `combine`, with a buffer of `bytes_max`.
+
+    `groups` calls a combine function. See PairBuffer for `merges_keys`.
+    """
     match combine:
         case None:
             return NoCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
@@ -54,7 +59,7 @@ def combiner_for(combine: Combine | None, bytes_max: int, *, merges_keys: bool, 
             return DistinctCombiner(DistinctBuffer(bytes_max), combine)
         case BuiltinReducer():
             return FoldCombiner(PairBuffer(bytes_max, combine), combine)
-    return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, sorts_values=sorts_values)
+    return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, groups, sorts_values=sorts_values)
 
 
 class NoCombiner:
@@ -202,9 +207,11 @@ class FunctionCombiner(NoCombiner):
     Rows from the function's setup() and close() are not combined again.
     """
 
-    def __init__(self, buffer: PairBuffer, function: Any, bytes_max: int, *, sorts_values: bool) -> None:
+    def __init__(
+        self, buffer: PairBuffer, function: Any, bytes_max: int, caller: Groups, *, sorts_values: bool
+    ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
-        self._groups = GroupBuffer(bytes_max)
+        self._groups, self._caller = GroupBuffer(bytes_max), caller
         self._function, self._sorts_values = prepare_function(function), sorts_values
         self._rows_in = self._rows_out = 0
 
@@ -236,7 +243,7 @@ class FunctionCombiner(NoCombiner):
             keys, lists = (list(compress(some, map(not_, is_single))) for some in (keys, lists))
         if self._sorts_values:
             lists = list(map(sorted_values, keys, lists))
-        return chain(singles, Groups().apply_to_lists(self._function, keys, lists))
+        return chain(singles, self._caller.apply_to_lists(self._function, keys, lists))
 
     def closing(self) -> Iterable[Any]:
         return self._rows_from(self._function.closing)
@@ -254,7 +261,12 @@ class FunctionCombiner(NoCombiner):
     @contextmanager
     def _naming_function(self) -> Iterator[None]:
         """Attribute errors to the combine function rather than to the map function that is running at the time."""
+        self._caller.key = NO_KEY
         try:
             yield
         except (BadPair, BadValue, UnsupportedKey) as error:
             raise TaskError(f"combine function {self._function.name}: {error}") from error
+        except Exception as error:
+            if self._caller.key is not NO_KEY:
+                error.add_note(f"(in combine function {self._function.name}, at key {self._caller.key!r:.200})")
+            raise

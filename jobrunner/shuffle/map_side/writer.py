@@ -38,6 +38,7 @@ from jobrunner.shuffle.kernels.columns import (
     values_list,
 )
 from jobrunner.shuffle.kernels.fold import fold_rows, group_starts
+from jobrunner.shuffle.kernels.groups import Groups
 from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
 from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_order, sorted_chunks
 from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
@@ -84,13 +85,15 @@ class MapOutputWriter:
         *,
         is_reduced: bool = True,
         cuts: Sequence[bytes] | None = None,
+        groups: Groups | None = None,
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
         Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
         after the first) if given, otherwise by `partition_fn`, otherwise by hash. Unless the output `is_reduced`, its
-        readers see single pairs, so each pair keeps its own key even if an earlier key is equal.
+        readers see single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` calls a
+        combine function, and can report its progress.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
@@ -101,7 +104,9 @@ class MapOutputWriter:
         self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
         self._is_composite = isinstance(combine, Distinct)
         self._sorts_values = plan.sort_values and is_reduced
-        self._combiner = combiner_for(combine, self._half, merges_keys=is_reduced, sorts_values=self._sorts_values)
+        self._combiner = combiner_for(
+            combine, self._half, groups or Groups(), merges_keys=is_reduced, sorts_values=self._sorts_values
+        )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
         self._held: list[Any] = []  # Combined but unsorted rows or BareRows.

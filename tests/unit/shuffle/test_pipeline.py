@@ -3,6 +3,7 @@
 import itertools
 import math
 import pickle
+import re
 import zlib
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, tzinfo
@@ -18,7 +19,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner import Job
+from jobrunner import Job, task
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import UnsupportedKey, encode_keys
 from jobrunner.functions.reducers import (
@@ -434,3 +435,22 @@ def test_invalid_combiner_output_is_attributed_to_combiner(tmp_path: Path, pairs
 
     with pytest.raises(TaskError, match=r"combine function .*half \(test_pipeline.py:\d+\): "):
         write(tmp_path, [("a", 1)], combine=half)
+
+
+def test_error_in_combiner_names_it_and_its_key() -> None:
+    job = Job(map=lambda n: [("k", n)], combine=lambda key, values: [(key, 1 / sum(values))], reduce=collect)
+    with pytest.raises(ZeroDivisionError) as caught:
+        run_inline(job, [0])
+    assert re.fullmatch(r"\(in combine function .*test_pipeline.py:\d+\), at key 'k'\)", *caught.value.__notes__)
+
+
+def test_combiner_reports_progress_between_keys() -> None:
+    """A slow function on a full buffer would otherwise be mistaken for a hang."""
+
+    def reports_so_far(key: Any, values: Any) -> Iterator[tuple[Any, int]]:
+        yield key, task().counted()["reports"]
+
+    job = Job(map=lambda count: [(n, 1) for n in range(count)], combine=reports_so_far, reduce=collect)
+    with patch("jobrunner.functions.context.Task.progress", lambda self: self.counter("reports").add()):
+        pairs = run_inline(job, [20])
+    assert pairs[0][1] < pairs[-1][1]
