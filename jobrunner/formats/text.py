@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
+from fractions import Fraction
 from itertools import islice
 from typing import Any, BinaryIO, cast
 
@@ -291,7 +292,7 @@ def format_text(value: Any) -> str:
         return str(value)
     if isinstance(value, arrow.NUMPY):
         return format_text(without_numpy(value))
-    return _json(value)
+    return str(value) if isinstance(value, Fraction) else _json(value)
 
 
 def without_numpy(value: Any) -> Any:
@@ -343,6 +344,8 @@ def json_default(value: Any) -> Any:
         return "".join([_BYTES[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
         return value_types.plain_value(value)
+    if isinstance(value, Fraction):
+        return str(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 

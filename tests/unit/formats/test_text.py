@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from datetime import date
 from decimal import Decimal
 from enum import IntEnum, StrEnum
+from fractions import Fraction
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,7 @@ def text(*pairs: Any) -> bytes:
         (b"a\t\x00\xff\\", r"a\x09\x00\xff\\"), (("a\t", 1, None), r'["a\t", 1, null]'), ({"a": [1.5]}, '{"a": [1.5]}'),
         (Decimal("1.50"), "1.50"), (date(2020, 1, 2), '"2020-01-02"'), ((Decimal("1.50"),), '["1.50"]'),
         (np.float64(1.5), "1.5"), (np.int64(3), "3"), (IntEnum("E", ["A"]).A, "1"), (StrEnum("S", ["A"]).A, "a"),
+        (Fraction(1, 3), "1/3"), ((Fraction(1, 3),), '["1/3"]'),
     ],
 )  # fmt: skip
 def test_values_are_written_in_documented_format(value: Any, written: str) -> None:
