@@ -9,7 +9,7 @@ import logging
 import os
 import re
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
@@ -21,16 +21,20 @@ from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CorruptData, JobrunnerError, SpecError
+from jobrunner.formats.encoding import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
+from jobrunner.formats.lines import LineFormat
 from jobrunner.formats.registry import is_built_in
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, stat_input
+from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_exactly, stat_input
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
 from jobrunner.storage.urls import is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
+_RATIO_MAX = 16  # A compressed file is assumed to be small if it fits in a split at this compression ratio.
 
 
 def check_files(files: Sequence[InputFile], formats: Sequence[InputFormat], context: ReadContext) -> frozenset[int]:
@@ -48,6 +52,35 @@ def check_files(files: Sequence[InputFile], formats: Sequence[InputFormat], cont
         else:
             whole.update(numbers)
     return frozenset(whole)
+
+
+def split_compressed(
+    files: Sequence[InputFile], formats: Sequence[InputFormat | None], split_bytes: int, slots: Callable[[], int]
+) -> tuple[InputFile, ...]:
+    """Return the files, with `ranges` set for compressed text files that would otherwise leave slots idle.
+
+    Each task decompresses the text before its range too. If all start at once, none takes longer than a single task
+    would, so a file gets no more ranges than its share of the slots. The files of a source whose format is None stay
+    whole.
+    """
+    total, result = sum(max(0, file.bytes) for file in files), list(files)
+    allowed = [isinstance(one, LineFormat) and is_built_in(one) and one.allows_splits for one in formats]
+    for number, file in enumerate(files):
+        if not allowed[file.source] or file.bytes * _RATIO_MAX < split_bytes:
+            continue
+        share = int(slots() * file.bytes / total + 0.25)
+        if share < 2 or is_file_server(file.url) or not has_ranges(file.url):
+            continue
+        try:
+            with open_input(file.url) as stream:
+                codec = detect_compression(read_exactly(stream, HEAD_BYTES), file.url)
+                stream.seek(0)
+                text_bytes = estimate_text_bytes(stream, file.bytes, codec) if codec in _RANGES_MAX else 0
+        except Exception:  # Each store has its own exceptions. Workers may have permissions that this client lacks.
+            continue
+        if (ranges := min(share, round(text_bytes / split_bytes), _RANGES_MAX.get(codec, 0))) > 1:
+            result[number] = replace(file, ranges=ranges, text_bytes=text_bytes)
+    return tuple(result)
 
 
 def list_splits(format: InputFormat, urls: Sequence[str], source: int, context: ReadContext) -> list[InputFile]:

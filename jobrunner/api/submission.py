@@ -32,7 +32,7 @@ from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unk
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.inputs import FileInputFormat, ReadContext
 from jobrunner.formats.registry import input_format, output_format
-from jobrunner.functions.decorators import is_batch
+from jobrunner.functions.decorators import is_batch, takes_split
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.host import is_loopback
@@ -134,6 +134,7 @@ def prepare(
 
     listing = _list_input(spec, settings)
     settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
+    listing = _split_compressed(job, spec, listing, settings, slots)
     unsplittable = check_files(listing.files, [source.format for source in spec.sources], _read_context(settings))
 
     return _plan(job, request, spec, output, listing, unsplittable, settings, slots=slots, one_host=one_host)
@@ -284,6 +285,18 @@ def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, 
     return msgspec.structs.replace(settings, input=msgspec.structs.replace(settings.input, split_bytes=size))
 
 
+def _split_compressed(
+    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings, slots: Callable[[], int]
+) -> "Listing":
+    """Split large compressed files, except for a `@whole_split` function, which may rely on seeing them whole."""
+    from jobrunner.api.input_check import split_compressed
+
+    maps = [source.map for source in job.sources]
+    formats = [None if takes_split(one) else source.format for one, source in zip(maps, spec.sources, strict=True)]
+    files = split_compressed(listing.files, formats, settings.input.split_bytes, slots)
+    return msgspec.structs.replace(listing, files=files)
+
+
 def _read_context(settings: Settings) -> ReadContext:
     section = settings.input
     return ReadContext(
@@ -319,7 +332,8 @@ def _plan(
     if spec.has_reduce and request.options["reducers"] is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = any(stage.has_builtin_reducer for stage in spec.stages)
-    has_one_map = len(listing.files) == 1 and input_bytes <= settings.input.split_bytes  # No partition gets split.
+    is_one_range = len(listing.files) == 1 and not listing.files[0].ranges
+    has_one_map = is_one_range and input_bytes <= settings.input.split_bytes  # No partition gets split.
     built = build_job(
         spec,
         listing,

@@ -1,7 +1,8 @@
 """CSV: dicts or record batches on input, and one row per pair on output.
 
 A row ends at an unquoted \\n, \\r\\n or \\r. It belongs to the byte range in which it starts and must also end there,
-so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting.
+so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting. A compressed file
+is read from its start, so its rows may cross a boundary. They belong to the range in which their last line starts.
 
 Python's `csv` module defines the syntax. Arrow is much faster, but accepts text after a closing quote and unterminated
 quotes, so it is used only for data on which both parsers agree.
@@ -14,6 +15,7 @@ import io
 import logging
 import re
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, time
 from itertools import accumulate
@@ -117,8 +119,9 @@ class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return (CsvBatchReader if byte_range.context.batches else CsvReader)(stream, byte_range, self)
 
-    def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        return not self.multiline and super().is_splittable(file, head)
+    @property
+    def allows_splits(self) -> bool:
+        return not self.multiline
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         whole = super().check_files(files, context)
@@ -206,7 +209,8 @@ class _CsvReaderBase(LineReader):
         for data in super()._whole_lines(file, size, start, end):
             held.append(data)
             held_bytes += len(data)
-            if held_bytes < wanted:
+            held_end = self._offset + held_bytes
+            if held_bytes < wanted and self._side(held_end - len(data)) == self._side(held_end):
                 continue
             data = b"".join(held)
             self._progress.rest = 0
@@ -220,6 +224,21 @@ class _CsvReaderBase(LineReader):
         if held:
             self._is_last = True
             yield b"".join(held)
+
+    def _discard(self, data: bytes) -> None:
+        """Parse a block if its last row may be incomplete. The range that owns the block reports its bad records."""
+        shape = self.shape
+        is_simple = self._text.encoding == "utf-8" and not (shape.escape and shape.escape.encode() in data)
+        if is_simple and not self._progress.is_header_due and _is_clean(data, shape):
+            return
+        reporting = self._counters, self.skip_record
+        self._counters, self.skip_record = {}, self.skip_record and (lambda *_: None)
+
+        def parse(block: bytes) -> Iterable[Any]:
+            return self._fields(self._decode_text(block))
+
+        deque(self._skip_bad_records(data, parse) if self.skip_record else parse(data), 0)
+        self._counters, self.skip_record = reporting
 
     def _columns(self) -> tuple[str, ...]:
         """Return the column names of the file.

@@ -9,8 +9,9 @@ are transcoded to UTF-8 on the fly. Undecodable bytes are preserved as lone surr
 
 import codecs
 import re
-from functools import lru_cache
-from typing import BinaryIO, cast
+import zlib
+from functools import lru_cache, partial
+from typing import Any, BinaryIO, cast
 
 import msgspec
 
@@ -143,6 +144,42 @@ def check_encoding(word: str, encoding: str) -> None:
         known = False
     if not known:
         raise SpecError(f"{word}: found {encoding!r}, allowed: a Python text encoding, such as latin-1 or cp1252")
+
+
+_SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
+_SAMPLE_STEP_BYTES = 1 << 12
+_SAMPLE_STEP_TEXT_BYTES = 1 << 24  # Bounds the memory for very repetitive text.
+
+
+def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
+    """Estimate the decompressed size of a gzip, bz2 or xz file from its start, or return 0 if that is corrupt.
+
+    Uses only the standard library, because it runs in the submitter. Raises OSError.
+    """
+    import bz2
+    import lzma
+
+    gzip = partial(zlib.decompressobj, 16 + zlib.MAX_WBITS)
+    start: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
+    stream, members, stored, text = start(), 1, 0, 0
+    while text < _SAMPLE_TEXT_BYTES and (data := read_exactly(file, _SAMPLE_STEP_BYTES)):
+        stored += len(data)
+        while data:
+            if stream.eof:
+                stream, members = start(), members + 1
+            try:
+                text += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
+            except (OSError, zlib.error, lzma.LZMAError):
+                return 0
+            data = stream.unused_data.lstrip(b"\0\r\n")
+    estimate = size * text // max(1, stored)
+    if codec != "gzip" or members > 1:
+        return estimate
+    # A gzip member ends with its size modulo 2**32. If that is much smaller, the file probably has several members.
+    file.seek(size - 4)
+    recorded = int.from_bytes(read_exactly(file, 4), "little")
+    recorded += max(0, round((estimate - recorded) / (1 << 32))) << 32
+    return recorded if recorded > 0.6 * estimate else estimate
 
 
 ENDLESS = 1 << 62  # Sentinel for an unknown size.

@@ -220,7 +220,7 @@ class FileInputFormat(InputFormat):
             if not self.is_splittable(files[number], head or b""):
                 whole.add(number)
         refuse_files(problems, self.description or f"{type(self).__name__} files")
-        largest = max((files[number] for number in whole), key=lambda file: file.bytes, default=None)
+        largest = max((files[n] for n in whole if not files[n].ranges), key=lambda file: file.bytes, default=None)
         if largest and largest.bytes > _LARGE_SPLITS * context.split_bytes:
             text = "input %s is not splittable, so a single map task reads all %d MiB"
             logger.warning(text, shown_url(largest.url), largest.bytes >> 20)

@@ -4,15 +4,19 @@ A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A lin
 starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
 and encodings.
 
+A compressed file can only be read from its start. If it is split (`InputFile.ranges`), each reader decompresses and
+discards the text before its range, as Hadoop's SplittableGzip codec does.
+
 The same bytes and ranges always produce the same lists, even if the store returns short reads.
 """
 
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, BinaryIO, ClassVar, cast
 
 import msgspec
@@ -42,6 +46,8 @@ LIST_BYTES = 1 << 16  # The records made from this much text are still in the CP
 
 SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
 
+_BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
+
 
 class LineFormat(FileInputFormat):
     """Base class of the built-in line-based formats, which are structs with the field `encoding`."""
@@ -51,8 +57,13 @@ class LineFormat(FileInputFormat):
     description: ClassVar[str] = "lines of text, which may be compressed, one file each"
     encoding: str
 
+    @property
+    def allows_splits(self) -> bool:
+        """False if an option demands that every file is read whole."""
+        return True
+
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        return not recognise(head, file.url, encoding=self.encoding).whole
+        return self.allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if foreign := recognise(head, file.url, encoding=self.encoding).foreign:
@@ -96,6 +107,7 @@ class LineReader(RecordReader):
         self._text: TextFile
         self._data = b""  # The block of complete lines being decoded.
         self._offset = 0  # File offset of `_data`.
+        self._bounds = _text_bounds(byte_range)
         self._progress: Any = None  # A subclass's mutable parser state, as one copyable value.
         self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
 
@@ -161,12 +173,30 @@ class LineReader(RecordReader):
     def _read_range(self) -> Iterator[bytes]:
         for data in self._whole_lines(*self._open()):
             self._data = data
-            yield data
+            side = self._side(
+                self._offset + data.rfind(b"\n", 0, -1) + 1
+            )  # The last line decides for CSV rows.
+            if side == _AFTER:
+                return
+            if side == _INSIDE:
+                yield data
+            else:
+                self._discard(data)
+                if self._range.context.progress:
+                    self._range.context.progress()
             self._offset += len(data)
+
+    def _side(self, offset: int) -> int:
+        return bisect_right(self._bounds, offset)
+
+    def _discard(self, data: bytes) -> None:
+        """Update the parser's state for a block that an earlier range owns."""
 
     def _open(self) -> tuple[BinaryIO, int, int, int]:
         """Return the text stream, its size, and the offset range in which its lines start. Raises BadInput."""
         file, size, start, end = self._stream, self._range.file.bytes, self._range.start, self._range.end
+        if self._range.file.ranges:
+            start, end = 0, size  # `_bounds` selects the lines.
         if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
             self._text = TextFile(file)
             return file, size, start, end
@@ -210,10 +240,16 @@ class LineReader(RecordReader):
             held, held_bytes = [block[cut:]], len(block) - cut
             if data:
                 self._check_lines(data)
-                yield from self._divide(data)
+                for part in self._cut_at_bounds(data, position - held_bytes - len(data)):
+                    yield from self._divide(part)
             if not block or position - held_bytes >= end:
                 return
             block = b""
+
+    def _cut_at_bounds(self, data: bytes, offset: int) -> Iterator[bytes]:
+        """Cut a block of complete lines at `offset`, so that all lines of a part start on the same `_side`."""
+        cuts = {data.find(b"\n", bound - offset - 1) + 1 for bound in self._bounds if 0 < bound - offset < len(data)}
+        return (data[start:end] for start, end in pairwise(sorted({0, *cuts, len(data)})))
 
     def _divide(self, data: bytes) -> Iterator[bytes]:
         """Divide a block of complete lines into the parts that are decoded at once."""
@@ -307,6 +343,15 @@ class LineReader(RecordReader):
         text, lines = self._text.keep(data)
         UNDECODABLE.count(self._counters, shown_url(self.url), lines)
         return self._text.replace(data) if self._errors == "replace" else text
+
+
+def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
+    """Return the offsets in the decompressed text that correspond to a range of a split compressed file."""
+    file = byte_range.file
+    if not file.ranges:
+        return 0, ENDLESS
+    start, end = (offset * file.text_bytes // file.bytes for offset in (byte_range.start, byte_range.end))
+    return start, end if byte_range.end < file.bytes else ENDLESS
 
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:

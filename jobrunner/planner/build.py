@@ -45,18 +45,20 @@ def plan_splits(
     files_max: int,
     uncut: Container[int] = frozenset(),
     sources: Sequence[int] = (),
+    ranges: Sequence[int] = (),
 ) -> Splits:
     """Plan the input splits for files of the given sizes in bytes.
 
     Each byte belongs to exactly one byte range, and ranges are in file order. Files whose index is in `uncut` are not
-    split. `sources` maps each file to its input; files from different inputs never share a split.
+    split. `sources` maps each file to its input; files from different inputs never share a split. Where
+    `ranges` is nonzero, it overrides the other limits with the number of equal ranges of a file.
 
     An empty file produces no range. Completely empty input produces one empty split, so that such a job needs no
     special handling.
     """
     assert split_bytes >= 1 and files_max >= 1
-    ranges = _file_ranges(sizes, split_bytes, uncut)
-    return Splits.pack(_splits(ranges, split_bytes, files_max, sources or [0] * len(sizes)))
+    file_ranges = _file_ranges(sizes, split_bytes, uncut, ranges or [0] * len(sizes))
+    return Splits.pack(_splits(file_ranges, split_bytes, files_max, sources or [0] * len(sizes)))
 
 
 def _plan_stage_splits(
@@ -68,11 +70,13 @@ def _plan_stage_splits(
     sources = [file.source for file in files]
     # An opaque split is a task of its own.
     groups = [file.source if file.split is None else -1 - number for number, file in enumerate(files)]
-    each = []
+    ranges, each = [file.ranges for file in files], []
     for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
         own = [size if node.first_source <= source < end else 0 for size, source in zip(sizes, sources, strict=True)]
         split_bytes, files_max = settings.input.split_bytes, settings.input.split_files_max
-        each.append(plan_splits(own, split_bytes=split_bytes, files_max=files_max, uncut=uncut, sources=groups))
+        each.append(
+            plan_splits(own, split_bytes=split_bytes, files_max=files_max, uncut=uncut, sources=groups, ranges=ranges)
+        )
     splits = each[0] if len(each) == 1 else Splits.pack(split for some in each for split in some)
     return splits, {node.name: len(some) for node, some in zip(roots, each, strict=True)}
 
@@ -84,7 +88,7 @@ def _splits(
     filled = 0
     for file_range in ranges:
         full = filled + file_range.length > split_bytes or len(split) >= files_max
-        if split and (full or sources[file_range.file] != sources[split[0].file]):
+        if split and (full or file_range.start or sources[file_range.file] != sources[split[0].file]):
             yield split
             split, filled = [], 0
         split.append(file_range)
@@ -92,8 +96,12 @@ def _splits(
     yield split
 
 
-def _file_ranges(sizes: Sequence[int], split_bytes: int, uncut: Container[int]) -> Iterator[FileRange]:
-    for file, size in enumerate(sizes):
+def _file_ranges(sizes: Sequence[int], split_bytes: int, uncut: Container[int], ranges: Sequence[int]) -> Iterator[FileRange]:
+    for file, (size, count) in enumerate(zip(sizes, ranges, strict=True)):
+        if count:
+            ends = sorted({size * number // count for number in range(count + 1)})
+            yield from (FileRange(file, start, end - start) for start, end in pairwise(ends))
+            continue
         start = 0
         while (size - start) * 10 > split_bytes * SLOP_TENTHS and file not in uncut:
             yield FileRange(file, start, split_bytes)

@@ -1,7 +1,7 @@
 """Streaming compression and decompression.
 
-A compressed file is not splittable. Output consists of concatenated members of about a megabyte, which standard tools
-read as one file, and is deterministic. Offsets in error messages refer to the decompressed data.
+A compressed file is read from its start. Output consists of concatenated members of about a megabyte, which standard
+tools read as one file, and is deterministic. Offsets in error messages refer to the decompressed data.
 
 Hadoop writes `.lz4` and `.snappy` files in its own block format, which has no magic number:
 

@@ -17,10 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+from msgspec.structs import replace
 
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
+from jobrunner.formats.lines import LineFormat
 from jobrunner.formats.outputs import OutputFormat, PartWriter, StoredPart, writing
-from jobrunner.formats.registry import input_format, output_format
+from jobrunner.formats.registry import input_format, is_built_in, output_format
 from jobrunner.formats.values.batches import NoColumns
 from jobrunner.planner.code_bundle import pickle_code
 from jobrunner.spec.plan_values import InputFile, OutputPlan
@@ -64,13 +66,18 @@ def check_input_format(
     if not isinstance(format, FileInputFormat):
         return
     file = stat_input(url)
-    if is_splittable:
+    if is_splittable or (isinstance(format, LineFormat) and is_built_in(format) and format.allows_splits):
+        text_bytes = 0 if is_splittable else file.bytes  # Boundaries are then offsets in the decompressed text.
         for offset in _offsets(file.bytes):
             _require_same(
-                _read(format, url, [offset]), records, f"a split boundary at byte {offset} changes the records"
+                _read(format, url, [offset], text_bytes=text_bytes),
+                records,
+                f"a split boundary at byte {offset} changes the records",
             )
         for size in (7, 64):  # Ranges in which no record starts, and ranges that have two boundaries.
-            split = _read(format, url, range(0, file.bytes, max(size, file.bytes // _OFFSETS_MAX)))
+            split = _read(
+                format, url, range(0, file.bytes, max(size, file.bytes // _OFFSETS_MAX)), text_bytes=text_bytes
+            )
             _require_same(split, records, "small splits change the records")
     if detects_truncation:
         with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
@@ -169,15 +176,18 @@ def _read(
     *,
     batches: bool = False,
     copy: Callable[[Any], Any] = deepcopy,
+    text_bytes: int = 0,
 ) -> list[Any]:
     """Return all records, or all batches, of the splits with these boundaries.
 
-    Each split gets its own copy of the format, as each task does.
+    Each split gets its own copy of the format, as each task does. For `text_bytes`, see InputFile.
     """
     context = ReadContext(batches=batches)
     if isinstance(format, FileInputFormat):
         file = stat_input(url)
-        ranges = pairwise(sorted({0, *boundaries, file.bytes}))
+        ranges = list(pairwise(sorted({0, *boundaries, file.bytes})))
+        if text_bytes:
+            file = replace(file, ranges=len(ranges), text_bytes=text_bytes)
         readers = [open_range(copy(format), ByteRange(file, start, end, context)) for start, end in ranges]
     else:
         readers = [open_split(copy(format), split, context) for split in list(format.splits([url], context))]

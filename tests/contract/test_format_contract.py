@@ -1,5 +1,6 @@
 """Every built-in format and the Avro example pass one contract suite, which rejects formats with typical bugs."""
 
+import bz2
 import gzip
 import runpy
 import struct
@@ -60,6 +61,16 @@ def test_compressed_csv(tmp_path: Path) -> None:
     """Compression makes truncation detectable. A single byte cannot be recognized without the extension."""
     (tmp_path / "x.csv.gz").write_bytes(gzip.compress(b"a;b\n1;2\n3;4\n"))
     check_input_format(Csv(delimiter=";"), tmp_path / "x.csv.gz", expected=[{"a": "1", "b": "2"}, {"a": "3", "b": "4"}])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress])
+@pytest.mark.parametrize("name", ["text", "csv", "jsonl"])
+def test_split_compressed_file(tmp_path: Path, name: str, compress: Any, encoding: str) -> None:
+    """The file has two members, which meet inside a line."""
+    data = ('"a"\n"x\ny"\r\n"é"\n\n7' if name == "csv" else '"a"\n""\r\n"é"\n\n"7"').encode(encoding)
+    (tmp_path / "x").write_bytes(compress(data[:9]) + compress(data[9:]))
+    check_input_format(name, tmp_path / "x", detects_truncation=False)
 
 
 @pytest.mark.parametrize(("pairs", "block_bytes"), [(COUNTS, 30), ([("a", 1)] * 150, 200)])
