@@ -51,9 +51,11 @@ from jobrunner.formats.text import (
 )
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.column_types import ColumnType
+from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.urls import shown_url
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
@@ -345,7 +347,10 @@ class _CsvReaderBase(LineReader):
                 raise refusal(self._count_records(rows), f"invalid CSV row: {error}{help}") from error
             if self._is_last:
                 raise self._no_row(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
-            self._progress.rest = sum(map(len, _LINE.findall(self._data)[read:]))
+            rest = b"".join(_LINE.findall(self._data)[read:])
+            self._progress.rest = len(rest)
+            if undecodable := self._text.keep(rest)[1]:  # They are counted again with the next block.
+                UNDECODABLE.count(self._counters, shown_url(self.url), -undecodable)
         return rows
 
     def _count_records(self, rows: list[list[str]]) -> int:
@@ -354,7 +359,7 @@ class _CsvReaderBase(LineReader):
         return count - 1 if self._progress.is_header_due and count else count
 
     def _lines_are_rows(self) -> bool:
-        """Return True if every line has an even number of quotes and no line terminator is escaped.
+        """Return True if every line has an even number of quotes, and no line terminator is quoted or escaped.
 
         In that case no row spans lines, so even a malformed row ends with its line.
         """
@@ -364,7 +369,17 @@ class _CsvReaderBase(LineReader):
             if {b"\r", b"\n"}.intersection(escaped.findall(data)):
                 return False
             data = escaped.sub(b"", data)
-        return not quote or all(line.count(quote) % 2 == 0 for line in _LINE.findall(data))
+        if quote and any(line.count(quote) % 2 for line in _LINE.findall(data)):
+            return False
+        return not any(self._ends_in_quotes(line) for line in _LINE.findall(self._data) if quote and quote in line)
+
+    def _ends_in_quotes(self, line: bytes) -> bool:
+        """Return True for a line such as `5","a`, whose first quote is literal because it does not start a field."""
+        try:
+            next(csv.reader([self._text.keep(line)[0]], **self._dialect()))
+        except csv.Error as error:
+            return "end of data" in str(error)
+        return False
 
     def _record_ends(self, data: bytes) -> list[int]:
         ends = list(accumulate(map(len, _LINE.findall(data))))

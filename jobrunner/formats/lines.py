@@ -173,9 +173,7 @@ class LineReader(RecordReader):
     def _read_range(self) -> Iterator[bytes]:
         for data in self._whole_lines(*self._open()):
             self._data = data
-            side = self._side(
-                self._offset + data.rfind(b"\n", 0, -1) + 1
-            )  # The last line decides for CSV rows.
+            side = self._side(self._offset + data.rfind(b"\n", 0, -1) + 1)  # The last line decides for CSV rows.
             if side == _AFTER:
                 return
             if side == _INSIDE:

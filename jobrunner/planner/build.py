@@ -96,7 +96,9 @@ def _splits(
     yield split
 
 
-def _file_ranges(sizes: Sequence[int], split_bytes: int, uncut: Container[int], ranges: Sequence[int]) -> Iterator[FileRange]:
+def _file_ranges(
+    sizes: Sequence[int], split_bytes: int, uncut: Container[int], ranges: Sequence[int]
+) -> Iterator[FileRange]:
     for file, (size, count) in enumerate(zip(sizes, ranges, strict=True)):
         if count:
             ends = sorted({size * number // count for number in range(count + 1)})

@@ -21,9 +21,9 @@ from jobrunner import Csv, Parquet, Text
 from jobrunner.api.input_check import split_compressed
 from jobrunner.errors import BadInput
 from jobrunner.formats.encoding import estimate_text_bytes
-from jobrunner.formats.inputs import open_piece
+from jobrunner.formats.inputs import open_file_range
 from jobrunner.planner.build import plan_splits
-from jobrunner.spec.plan_values import InputFile, InputPlan, Piece
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import stat_input
 
@@ -38,11 +38,15 @@ def stored(path: Path, data: bytes) -> InputFile:
 
 def outcome(file: InputFile, format: Any, cuts: list[int], *, batches: bool = False) -> Any:
     """Return the records with their positions, the skipped records and the counters."""
-    plan, records, skipped = InputPlan(format=format, errors="replace", line_bytes_max=1 << 20, bad_records="skip"), [], []
+    plan, records, skipped = (
+        InputPlan(format=format, errors="replace", line_bytes_max=1 << 20, bad_records="skip"),
+        [],
+        [],
+    )
     counters: dict[str, int] = {}
     for start, end in pairwise(sorted({0, file.bytes, *(cut % file.bytes for cut in cuts)})):
-        piece = Piece(0, start, end - start)
-        reader = open_piece(plan, [file], piece, counters, lambda *bad: skipped.append(bad), batches=batches)
+        file_range = FileRange(0, start, end - start)
+        reader = open_file_range(plan, [file], file_range, counters, lambda *bad: skipped.append(bad), batches=batches)
         for some in (batch.to_pylist() for batch in reader.batches()) if batches else reader:
             records += [(record, reader.position(number)) for number, record in enumerate(some)]
     return records, skipped, counters
@@ -68,6 +72,12 @@ def test_unterminated_quote_is_an_error_at_any_boundary(tmp_path: Path) -> None:
             outcome(file, Csv(), [cut])
 
 
+def test_malformed_row_that_spans_lines_is_not_skipped(tmp_path: Path) -> None:
+    """Every line has an even number of quotes, but the second one opens a field."""
+    with pytest.raises(BadInput, match="byte 4: invalid CSV row"):
+        outcome(stored(tmp_path / "in", b'a,b\n5","c\nx,y\n"a"b,c\n'), Csv(), [])
+
+
 @pytest.mark.parametrize("text_bytes", [1, len(TEXT), 10 * len(TEXT)])
 def test_truncation_is_an_error_with_any_estimate(tmp_path: Path, text_bytes: int) -> None:
     file = replace(stored(tmp_path / "in", gzip.compress(TEXT)[:-3]), ranges=2, text_bytes=text_bytes)
@@ -77,9 +87,9 @@ def test_truncation_is_an_error_with_any_estimate(tmp_path: Path, text_bytes: in
 
 def test_range_has_its_share_and_reports_progress_while_skipping(tmp_path: Path) -> None:
     file = replace(stored(tmp_path / "in", bz2.compress(TEXT)), ranges=2, text_bytes=len(TEXT))
-    calls, piece = [], Piece(0, file.bytes // 2, file.bytes - file.bytes // 2)
+    calls, file_range = [], FileRange(0, file.bytes // 2, file.bytes - file.bytes // 2)
     plan = InputPlan(format=Text(), errors="strict", line_bytes_max=99)
-    reader = open_piece(plan, [file], piece, {}, progress=lambda: calls.append(1))
+    reader = open_file_range(plan, [file], file_range, {}, progress=lambda: calls.append(1))
     assert len(next(iter(reader))) == pytest.approx(1_000, abs=1)
     assert calls
 
@@ -117,4 +127,4 @@ def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
 
 def test_each_range_is_a_task_however_small() -> None:
     splits = plan_splits([10, 0], split_bytes=100, files_max=10, uncut={0}, ranges=[3, 2])
-    assert list(splits) == [[Piece(0, 0, 3)], [Piece(0, 3, 3)], [Piece(0, 6, 4)]]
+    assert list(splits) == [[FileRange(0, 0, 3)], [FileRange(0, 3, 3)], [FileRange(0, 6, 4)]]
