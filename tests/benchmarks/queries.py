@@ -79,7 +79,7 @@ def main() -> None:
     state = large_state(options.tasks, options.workers, options.jobs)
     print(f"{resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB of memory at most")
     requests = Requests(cast("Master", LeaderOfState(state)))
-    print("| question | processor time | size |\n|---|---|---|")
+    print("| query | CPU time | size |\n|---|---|---|")
     asyncio.run(ask(requests, questions(options.tasks), options.rounds))
     for name, call in {
         "all workers": lambda: jobs.worker_infos(state, set()),

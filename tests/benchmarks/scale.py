@@ -220,7 +220,7 @@ def report(cluster: Cluster, tasks: int) -> None:
     clock = cluster.clock
     mine = {name: spent for name, spent in clock.spent.items() if name != "worker"}
     whole = sum(mine.values())
-    print(f"\nprocessor time of the leader: {whole:.1f} s for {tasks} tasks, {1e6 * whole / tasks:.1f} us a task, "
+    print(f"\nCPU time of the leader: {whole:.1f} s for {tasks} tasks, {1e6 * whole / tasks:.1f} us a task, "
           f"{tasks / whole:.0f} decisions/s")  # fmt: skip
     print(f"{'':24}{'times':>9}{'us a task':>11}{'bytes a task':>14}{'largest':>9}")
     for name, spent in sorted(mine.items(), key=lambda item: -item[1]):

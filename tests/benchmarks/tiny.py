@@ -71,7 +71,7 @@ def run_warm_jobs(source: Path, output: Path) -> Figures:
         count_again(cluster, source, output.with_name("first"), parts=4, repeat=2)
         before_s = cpu_s(cluster)
         median_s = count_again(cluster, source, output, parts=4, repeat=_JOBS)["warm_job_median_s"]
-        return {"time": median_s, "processor": (cpu_s(cluster) - before_s) / _JOBS}
+        return {"time": median_s, "cpu": (cpu_s(cluster) - before_s) / _JOBS}
 
 
 def run_lock_writes() -> Figures:
@@ -111,7 +111,7 @@ def timed(tree: Path, *arguments: object) -> Figures:
     used_s, began = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]), time.perf_counter()
     run(tree, sys.executable, *arguments)
     time_s = time.perf_counter() - began
-    return {"time": time_s, "processor": sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used_s}
+    return {"time": time_s, "cpu": sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - used_s}
 
 
 def cold(tree: Path, source: Path, output: Path) -> Figures:

@@ -191,7 +191,7 @@ def main() -> None:
     shown = {
         kind: {
             "mb_per_s": round(statistics.median(speed for speed, _ in each)),
-            "processor_s_per_gb": round(statistics.median(used for _, used in each), 2),
+            "cpu_s_per_gb": round(statistics.median(used for _, used in each), 2),
         }
         for kind, each in found.items()
     }

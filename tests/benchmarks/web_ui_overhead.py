@@ -100,9 +100,9 @@ def main() -> None:
             times.append(watched / alone)
             used.append(spent[1] / spent[0])
             answers = sum(reader.answers for reader in readers)
-            print(f"round {number + 1}: alone {alone:.1f} s and {spent[0]:.1f} s of processor time; "
+            print(f"round {number + 1}: alone {alone:.1f} s and {spent[0]:.1f} s of CPU time; "
                   f"watched {watched:.1f} s and {spent[1]:.1f} s, {answers} answers", flush=True)  # fmt: skip
-        print(f"watched to alone, median: time {statistics.median(times):.2f}, processor {statistics.median(used):.2f}")
+        print(f"watched to alone, median: time {statistics.median(times):.2f}, CPU {statistics.median(used):.2f}")
 
 
 if __name__ == "__main__":

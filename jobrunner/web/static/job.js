@@ -127,7 +127,7 @@ function failure(job, { attempts = [] }) {
           <span>replays this attempt locally with the submitted code, and stops in the debugger at the failure</span>`],
         ["Run again", job.command && html`${command(job.command)}
           <span>after fixing the code or data. Run both commands in the directory that the job was submitted from</span>`],
-        ["Occurrences", group && html`<span>${attemptsOn(group.attempts)} failed with this error</span>`],
+        ["Attempts", group && html`<span>${attemptsOn(group.attempts)} failed with this error</span>`],
       ])}
       ${error.traceback ? html`<details><summary>Traceback</summary><pre>${error.traceback}</pre></details>` : nothing}
       ${error.attempt ? html`<p><a data-failure href=${href({ job: job.id, attempt: task(error.attempt) })}>Log of ${task(error.attempt)}</a></p>` : nothing}
