@@ -86,5 +86,10 @@ def copy_pair_if_mutable(pair: Any) -> Any:
 def is_large(item: Any) -> bool:
     """Return True if an item, or a pair's key or value, is so large that a chunk of them would take many megabytes."""
     if type(item) is tuple and len(item) == 2:
-        return getsizeof(item[0]) > _LARGE_BYTES or getsizeof(item[1]) > _LARGE_BYTES
-    return getsizeof(item) > _LARGE_BYTES
+        return _size(item[0]) > _LARGE_BYTES or _size(item[1]) > _LARGE_BYTES
+    return _size(item) > _LARGE_BYTES
+
+
+def _size(value: Any) -> int:
+    """Return the size of a value in bytes. That of a tuple is the size of its items."""
+    return sum(map(getsizeof, value)) if type(value) is tuple else getsizeof(value)

@@ -301,6 +301,15 @@ def test_few_large_values_are_buffered_at_once(value: Any) -> None:
         assert buffer.rows <= 4
 
 
+@pytest.mark.parametrize("pair", [("k", (1, "x" * 100_000)), ((1, "x" * 100_000), 1)], ids=["value", "key"])
+def test_chunk_ends_early_when_tuples_become_large(pair: Any) -> None:
+    """After many small pairs, a chunk would otherwise hold thousands of large ones."""
+    buffer, small_pairs = PairBuffer(1 << 24), itertools.repeat(("k", (1, "x")))
+    while buffer.fill(small_pairs) < 2_000:
+        pass
+    assert buffer.fill(itertools.repeat(pair)) <= 101
+
+
 def test_references_within_value_are_preserved() -> None:
     shared, cyclic = [1], list[Any]()
     cyclic.append(cyclic)
