@@ -22,6 +22,7 @@ A str is encoded as the byte 0x06 followed by its UTF-8, so joining strings with
 import math
 import struct
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -180,8 +181,12 @@ def _encode_datetime(key: datetime, nested: bool) -> bytes:
         return _AWARE + _BIG.pack((clock - offset) // _MICROSECOND + _TOP)
     first = key.replace(fold=0)
     zone = getattr(key.tzinfo, "key", None) or first.tzname() or ""
-    instant = (clock - (first.utcoffset() or timedelta())) // _MICROSECOND
-    return _AWARE + _BIG.pack(instant + _TOP) + _MORE + _nest(zone.encode())
+    before, after = (key.replace(fold=fold).utcoffset() or timedelta() for fold in (0, 1))
+    # Python orders the times of one zone by their clock, so a skipped time follows the last time that exists.
+    gap = range((after - before) // _MICROSECOND)
+    skipped = bisect_left(gap, True, key=lambda back: not _depends_on_fold(first - back * _MICROSECOND))
+    instant = (clock - before) // _MICROSECOND - skipped
+    return _AWARE + _BIG.pack(instant + _TOP) + _MORE + _nest(zone.encode()) + _BIG.pack(skipped)
 
 
 def _depends_on_fold(key: datetime) -> bool:

@@ -86,6 +86,14 @@ def test_times_around_clock_changes_are_equal_as_in_dict() -> None:
         assert (encode_key(left) == encode_key(right)) == (len({left, right}) == 1), (left, right)
 
 
+@pytest.mark.parametrize("day", [datetime(2026, 3, 29), datetime(2026, 10, 25)])
+def test_times_of_one_zone_sort_as_in_python_around_clock_changes(day: datetime) -> None:
+    """Small groups of values are sorted by Python, and large ones by their encodings."""
+    start = day.replace(tzinfo=ZoneInfo("Europe/Berlin"))
+    times = [start + timedelta(minutes=30 * step, microseconds=off) for step in range(9) for off in (-1, 0)]
+    assert_same_order(times + [time.replace(fold=1) for time in times])
+
+
 @given(st.lists(st.sampled_from(KINDS), min_size=1, max_size=3), st.booleans(), st.data())
 def test_list_encoding_matches_single_key_encoding(kinds: list[Any], is_tuple: bool, data: Any) -> None:
     """The fast and slow paths must send a key to the same place."""
