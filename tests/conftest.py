@@ -30,7 +30,7 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures.
 
-    The simulations never wait, so they go first and use one process, while the others run tests that often do.
+    The CPU-bound simulations start first, in one process, while the other processes run I/O-bound tests.
     """
     items.sort(key=lambda item: _SIMULATION not in item.path.parents)
     for item in items:

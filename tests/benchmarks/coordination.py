@@ -140,14 +140,14 @@ def table(results: dict[str, dict[str, Rounds]], measures: Iterable[str]) -> str
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("peers", type=Path, help="folder with bench.py")
+    parser.add_argument("peers", type=Path, help="directory that contains bench.py")
     parser.add_argument("--python", action="append", default=[], metavar="PEER=PATH", help="etcd=..., zookeeper=...")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--measure", default="c1,c2,c3,c4,c5")
-    parser.add_argument("--sec", type=float, default=5, help="seconds of each load")
-    parser.add_argument("--keys", type=int, default=100_000, help="keys of c5")
-    parser.add_argument("--dir", default="", help="where the servers keep their data; not a tmpfs")
-    parser.add_argument("--out", type=Path, default=Path("coordination-results"), help="every round as JSON")
+    parser.add_argument("--sec", type=float, default=5, help="duration of each workload in seconds")
+    parser.add_argument("--keys", type=int, default=100_000, help="number of keys in c5")
+    parser.add_argument("--dir", default="", help="data directory of the servers; must not be a tmpfs")
+    parser.add_argument("--out", type=Path, default=Path("coordination-results"), help="directory for JSON results")
     options = parser.parse_args()
     if not (options.peers / "bench.py").is_file():
         parser.error(f"{options.peers} has no bench.py")

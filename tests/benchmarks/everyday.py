@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.everyday DATA_DIR [JOB ...] [--events 4000000] [--rounds 3] [--spark PYTHON]
 
-All sides call the functions of everyday_jobs.py. They take turns, are timed from process start to exit, and must write
+All sides call the functions of everyday_jobs.py. Runs alternate, are timed from process start to exit, and must write
 the same lines. jobrunner's time includes a cold start of three masters. The pool has two processes, keeps everything in
 memory, and has no checksums or recovery. The input is generated in DATA_DIR on first use.
 """
@@ -167,7 +167,7 @@ def main() -> None:
     parser.add_argument("--events", type=int, default=4_000_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--sides", default="script,pool", help="what to compare jobrunner with (default: %(default)s)")
-    parser.add_argument("--spark", metavar="PYTHON", help="also compare with PySpark, which this Python has")
+    parser.add_argument("--spark", metavar="PYTHON", help="also compare with PySpark, using this interpreter")
     parser.add_argument("--spark-rounds", type=int, help="fewer rounds for PySpark, which is the slowest")
     parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()

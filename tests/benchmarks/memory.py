@@ -197,9 +197,9 @@ def main() -> None:
     words = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     words.add_argument("cases", nargs="*", default=list(CASES), help=", ".join(CASES))
     words.add_argument("--scale", type=float, default=1.0)
-    words.add_argument("--limit", type=int, help="MiB that an attempt may have; default: the case's")
+    words.add_argument("--limit", type=int, help="memory limit per attempt in MiB (default: per case)")
     words.add_argument("--set", action="append", default=[], dest="settings")
-    words.add_argument("--dir", help="where input, scratch and output are, and are deleted; default a temporary one")
+    words.add_argument("--dir", help="working directory for input, scratch and output (default: temporary)")
     asked = words.parse_args()
     print(
         f"{'case':20} {'end':6} {'seconds':>7} {'limit':>6}{'tree MiB':>10}{'own':>10}{'process':>10}{'disk MiB':>10}",

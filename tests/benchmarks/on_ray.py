@@ -75,17 +75,17 @@ class Words:
                     word, _, count = line.partition("\t")
                     found[word] += int(count)
         if found != self.counts:
-            raise SystemExit(f"{output}: is not the count of the words")
+            raise SystemExit(f"{output}: wrong word counts")
 
 
 def main() -> None:
     words = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    words.add_argument("--peers", type=Path, help="folder of the other frameworks' scripts")
+    words.add_argument("--peers", type=Path, help="directory of the other frameworks' scripts")
     words.add_argument("--python", default=sys.executable, help="interpreter that runs them")
     words.add_argument("--mib", type=int, default=128, help="of text")
     words.add_argument("--nodes", type=int, nargs="+", default=[1, 2, 4])
     words.add_argument("--rounds", type=int, default=3)
-    words.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS), help="what is measured")
+    words.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS), help="parts to measure")
     asked = words.parse_args()
     os.environ.setdefault("RAY_AUTH_MODE", "disabled")
     home = Path(tempfile.mkdtemp(prefix="jobrunner-bench-ray-"))

@@ -327,7 +327,7 @@ def main() -> int:
     parser.add_argument("--before", type=Path, help="source tree of another version of jobrunner")
     parser.add_argument("--only", default="", help="services whose names contain this")
     parser.add_argument("--case", default="", help="cases whose names contain this")
-    parser.add_argument("--dir", type=Path, help="where the servers keep their data; not a tmpfs")
+    parser.add_argument("--dir", type=Path, help="data directory of the servers; must not be a tmpfs")
     options = parser.parse_args()
     services = list(SERVICES)
     if options.before:

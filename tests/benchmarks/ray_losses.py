@@ -27,7 +27,7 @@ def measure_losses(cluster: RayCluster, nodes: Nodes, times: Times) -> None:
             return len(up) == 3 == len(info.masters) and len(live) == 2 and not {*up, *live} & set(pids)
 
         def wait_healthy(*pids: int) -> None:
-            wait_until(lambda: whole_without(*pids), timeout_s=180, what="a whole cluster")
+            wait_until(lambda: whole_without(*pids), timeout_s=180, what="a healthy cluster")
 
         info = client.cluster()
         follower = next(one.id for one in info.masters if one.id != info.leader)

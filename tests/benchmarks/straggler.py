@@ -144,9 +144,9 @@ def run_spark(python: str, inputs: list[str], *, executors: int, slow: bool) -> 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("input", nargs="*", help="text files")
-    parser.add_argument("--rounds", type=int, default=3, help="turns of each build and case (default 3)")
-    parser.add_argument("--masters", type=int, default=3, help="of the cluster (default 3)")
-    parser.add_argument("--slots", type=int, default=1, help="of each worker (default 1)")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds per build and case (default 3)")
+    parser.add_argument("--masters", type=int, default=3, help="number of masters (default 3)")
+    parser.add_argument("--slots", type=int, default=1, help="slots per worker (default 1)")
     parser.add_argument("--python", action="append", default=[], help="interpreter of another build")
     parser.add_argument("--spark", help="interpreter that has PySpark; needs INPUT")
     parser.add_argument("--case", choices=_CASES, help=argparse.SUPPRESS)

@@ -100,7 +100,7 @@ def run_lock_writes() -> Figures:
 
 
 def run(tree: Path, *command: object) -> str:
-    """Run a command with the modules of `tree`. Return its last line."""
+    """Run a command with the code in `tree`. Return its last line."""
     environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
     done = subprocess.run(list(map(str, command)), cwd=tree, env=environment, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()

@@ -132,7 +132,7 @@ def get_bare(port: int, root: Path, maps: int) -> None:
     with socket.create_connection(("127.0.0.1", port)) as connection:
         while left:
             count = connection.recv_into(chunk, min(left, len(chunk)))
-            assert count, "the server hung up"
+            assert count, "the server closed the connection"
             left -= count
 
 

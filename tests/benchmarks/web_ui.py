@@ -40,7 +40,7 @@ spark.stop()
 
 
 def seconds_to(page: Page, listed: str, link: str, seen: Callable[[Page], None]) -> float:
-    """Return how long it takes from a click on `link`, on the page `listed`, until `seen` returns."""
+    """Return the time from clicking `link` on the page `listed` until `seen` returns."""
     page.goto(listed)
     page.wait_for_load_state("networkidle")
     found = page.locator(f"a[href*='{link}']").first

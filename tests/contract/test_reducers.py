@@ -117,7 +117,7 @@ def check_first(maps: list[Pairs], reducers: int) -> None:
 
 
 @small
-def test_first_comes_from_first_map() -> None:
+def test_first_returns_value_from_first_map() -> None:
     """Map order decides, not completion order."""
     check_first()
 
@@ -183,7 +183,7 @@ def check_nans(maps: list[Pairs], wrap: Callable[[Any], Any]) -> None:
 
 
 @small
-def test_values_that_hold_nan_are_skipped_unless_there_are_no_others() -> None:
+def test_values_containing_nan_are_skipped_unless_all_do() -> None:
     """A NaN compares false with everything, so one at the start of a split would hide the rest of that split."""
     check_nans()
 
@@ -247,7 +247,7 @@ def check_sorted(maps: list[Pairs], reducers: int, combined: bool) -> None:
 
 
 @small
-def test_values_arrive_sorted_as_they_were_given() -> None:
+def test_values_arrive_sorted_and_unmodified() -> None:
     """Equal values keep their input order, type and zone, in groups that are sorted in memory and externally."""
     check_sorted()
 
@@ -264,7 +264,7 @@ def check_each(maps: list[Pairs]) -> None:
 
 
 @small
-def test_each_emits_first_key_of_group_with_every_value() -> None:
+def test_each_reducer_matches_equivalent_reduce_function() -> None:
     """Its rows bypass the grouping code, and must still give the output of an equivalent reduce function."""
     check_each()
 

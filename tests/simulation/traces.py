@@ -60,7 +60,7 @@ def play_seeds(play: Callable[[int], RaftWorld], seeds: range) -> Counter[str]:
     except Exception as error:
         file = f"tests/simulation/{'raft' if play is play_raft else 'cluster'}/test_seeds.py"
         again = f"JOBRUNNER_SEED={seed} JOBRUNNER_SEEDS=1 pytest {file}"
-        raise AssertionError(f"seed {seed}: {type(error).__name__}: {error}\nrepeat it with: {again}") from error
+        raise AssertionError(f"seed {seed}: {type(error).__name__}: {error}\nreproduce with: {again}") from error
     finally:
         logging.disable(logging.NOTSET)
     return marks

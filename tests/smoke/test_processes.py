@@ -57,7 +57,7 @@ def test_stopped_child_dies_with_its_parent_after_exec(processes: list[psutil.Pr
         assert system.process_alive(child.pid) and system.descendants(parent.pid) == [child.pid]
         child.suspend()
         parent.kill()
-    wait_until(lambda: is_gone(child), what="the death of the child")
+    wait_until(lambda: is_gone(child), what="the child to exit")
     assert not system.process_alive(child.pid)
 
 
@@ -82,7 +82,7 @@ def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Pro
         finally:
             run.kill()
     spared = helper if system.LINUX and victims != "command" else 0  # The kernel kills only direct children.
-    wait_until(lambda: all(is_gone(each) for each in processes if each.pid != spared), what="the end of all processes")
+    wait_until(lambda: all(is_gone(each) for each in processes if each.pid != spared), what="all processes to exit")
 
 
 def test_new_processes_hash_strings_identically() -> None:

@@ -21,7 +21,7 @@ def test_invariants_hold_under_random_faults(play: Callable[[int], RaftWorld], s
     play_seeds(play, range(FIRST, FIRST + seeds))
 
 
-def test_small_team_shares_cluster_for_a_day() -> None:
+def test_simulated_day_of_shared_cluster_keeps_invariants() -> None:
     """Despite lost workers and leaders, every job finishes, shares are respected, and no job waits without a reason."""
     marks = TeamDay(1, jobs=100, workers=1).run()
     assert marks["share checked"] > 100 and marks["leader"] > 10 and marks["worker lost"]

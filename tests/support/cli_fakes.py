@@ -148,7 +148,7 @@ class FakeMasters:
                 return Slots(self.slots)
             case GetCluster():
                 return cluster_info(self.slots)
-        raise AssertionError(f"not a client's message: {message}")
+        raise AssertionError(f"unexpected message from a client: {message}")
 
     async def close(self) -> None:
         self.closed = True

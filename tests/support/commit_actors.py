@@ -124,4 +124,4 @@ class SteppedDisk(PosixDisk):
                 os.rmdir(deepest)
             else:
                 os.unlink(deepest)
-        raise AssertionError(f"{path} does not get empty")
+        raise AssertionError(f"could not empty {path}")

@@ -75,7 +75,7 @@ def read_counts(output: Path) -> dict[str, int]:
     for part in sorted(output.glob("part-*")):
         for line in part.read_text().splitlines():
             word, number = line.split("\t")
-            assert word not in counts, f"{word} is in the output twice"
+            assert word not in counts, f"duplicate key in the output: {word}"
             counts[word] = int(number)
     return counts
 
@@ -115,7 +115,7 @@ def audit_seals(cluster: LocalCluster, job: JobId) -> None:
                     decided = winners.setdefault((stage, partition), (claim.attempt, claim.token))
                     assert decided == (claim.attempt, claim.token), f"{stage}/{partition}: the winner changed"
         for (_, partition), decided in winners.items():
-            assert published[partition] == decided, f"partition {partition}: published is not what was decided"
+            assert published[partition] == decided, f"partition {partition}: the published attempt is not the winner"
         most = max(most, len(winners))
     assert most == len(published), f"{most} partitions were decided, {len(published)} published"
 

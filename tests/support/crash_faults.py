@@ -40,12 +40,12 @@ class Faults:
         return int(found[0].name.rpartition(".")[2]) if found else 0
 
     def wait_fired(self, name: str) -> int:
-        wait_until(lambda: self.fired(name), what=f"passing {name}")
+        wait_until(lambda: self.fired(name), what=f"failpoint {name}")
         return self.fired(name)
 
     def wait_paused(self, name: str) -> int:
         pid = self.wait_fired(name)
-        wait_until(lambda: process_state(pid) == "T", what=f"pausing at {name}")
+        wait_until(lambda: process_state(pid) == "T", what=f"a pause at {name}")
         return pid
 
     def clear(self) -> None:
@@ -107,7 +107,7 @@ def worker_of(cluster: LocalCluster, pid: int) -> int:
     for daemon in cluster.workers:
         if pid == daemon.pid or pid in descendants(daemon.pid):
             return daemon.id
-    raise AssertionError(f"{pid} is of no worker")
+    raise AssertionError(f"process {pid} does not belong to a worker")
 
 
 def kill_worker_of(cluster: LocalCluster, pid: int) -> None:
@@ -115,7 +115,7 @@ def kill_worker_of(cluster: LocalCluster, pid: int) -> None:
     number = worker_of(cluster, pid)
     forked = descendants(cluster.workers[number].pid)
     cluster.kill_worker(number)
-    wait_until(lambda: all(process_state(child) in ("", "Z") for child in forked), what="the end of what it forked")
+    wait_until(lambda: all(process_state(child) in ("", "Z") for child in forked), what="its children to exit")
     cluster.start_missing(wait=False)
 
 

@@ -76,7 +76,7 @@ class Shell:
                 assert (status not in (0, SIGPIPE)) == fails, f"{command}\n{printed}{line}"
                 return printed
             printed += line
-        raise AssertionError(f"the shell has ended: {command}\n{printed}")
+        raise AssertionError(f"the shell exited: {command}\n{printed}")
 
     def close(self) -> None:
         self._bash.communicate()

@@ -69,7 +69,7 @@ def sales_job(directory: Path, *, files: int = 4) -> Job:
 
 
 def check_sales_output(url: str | Path) -> None:
-    """Assert that both outputs are right, including the order of the joined values."""
+    """Assert that both outputs are correct, including the order of the joined values."""
     joined, totals = defaultdict(list), Counter[str]()
     for shop, currency, cents in SALES:
         joined[shop].append(cents)

@@ -19,7 +19,7 @@ def broken_locks(service: LockService) -> Iterator[str]:
 def _clients(service: LockService) -> Iterator[str]:
     live = service.clients.live
     if {session.key: id for id, session in live.items()} != service.clients.by_key:
-        yield "sessions by key disagree with the live ones"
+        yield "the index of sessions by key does not match the live sessions"
     for session in live.values():
         if any(number < session.lowest for number in session.responses):
             yield f"client {session.id}: an acknowledged response is still cached"
@@ -30,9 +30,9 @@ def _clients(service: LockService) -> Iterator[str]:
 def _lock(service: LockService, lock: NamedLock) -> Iterator[str]:
     standing = [*lock.holders.values(), *lock.delays.values()]
     if len(standing) > 1 and not all(request.shared for request in standing):
-        yield f"{len(standing)} hold it or keep it closed, one of them alone"
+        yield f"{len(standing)} holders or lock delays, one of them exclusive"
     if lock.job is not None and standing:
-        yield f"job {lock.job} and others hold it"
+        yield f"held by job {lock.job} and by clients"
     if not standing and lock.job is None and not lock.waiters:
         yield "it exists without holders or waiters"
     first = next(iter(lock.waiters.values()), None)
@@ -40,7 +40,7 @@ def _lock(service: LockService, lock: NamedLock) -> Iterator[str]:
         yield f"{first.owner} waits for a free lock"
     for request in [*lock.holders.values(), *lock.waiters.values()]:
         if request.client not in service.clients.live:
-            yield f"client {request.client} is in it, but its session has ended"
+            yield f"client {request.client} holds or awaits it, but its session has ended"
     tokens = [request.token for request in standing]
     if len(set(tokens)) != len(tokens) or 0 in tokens:
         yield f"tokens {tokens}"
@@ -66,10 +66,10 @@ def _indexes(names: NamedLocks) -> Iterator[str]:
 def _keys(service: LockService, keys: KvStore) -> Iterator[str]:
     size = sum(len(key.encode()) + len(item.value) for key, item in keys.items.items())
     if keys.bytes != size:
-        yield f"{keys.bytes} bytes of keys are counted, actual {size}"
+        yield f"{keys.bytes} bytes of keys recorded, actual {size}"
     owned = {(item.client, key) for key, item in keys.items.items() if item.client}
     if owned != {(client, key) for client, of in keys.of_client.items() for key in of}:
-        yield "ephemeral keys by client disagree with the keys"
+        yield "the index of ephemeral keys does not match the keys"
     for client, key in owned:
         if client not in service.clients.live:
             yield f"key {key} exists, but its session has ended"
@@ -78,7 +78,7 @@ def _keys(service: LockService, keys: KvStore) -> Iterator[str]:
             yield f"key {item.key}: created {item.created}, modified {item.modified}, revision {keys.revision}"
     revisions = [change.revision for change in keys.history]
     if revisions != sorted(revisions) or (revisions and not keys.compacted < revisions[0] <= revisions[-1]):
-        yield f"history from {revisions[:1]} with everything up to {keys.compacted} dropped"
+        yield f"history starts at {revisions[:1]}, but is compacted up to {keys.compacted}"
     kept = sum(len(change.key.encode()) + len(change.value or b"") + CHANGE_BYTES for change in keys.history)
     if keys.history_bytes != kept:
-        yield f"{keys.history_bytes} bytes of history are counted, actual {kept}"
+        yield f"{keys.history_bytes} bytes of history recorded, actual {kept}"

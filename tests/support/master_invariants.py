@@ -57,7 +57,7 @@ def _broken(state: MasterState) -> Iterator[str]:
 
 def _sessions(state: MasterState) -> Iterator[str]:
     if set(state.attempts) != set(state.sessions.live):
-        yield "attempts are kept for other sessions than the live ones"
+        yield "the attempt index does not match the live sessions"
     listed = {token: running for attempts in state.attempts.values() for token, running in attempts.items()}
     in_tables = {
         running.token: running
@@ -69,10 +69,10 @@ def _sessions(state: MasterState) -> Iterator[str]:
         yield f"running attempts disagree: by session {sorted(listed)}, by task {sorted(in_tables)}"
     yield from _slots(state)
     if any(token > state.locks.last_token for token in listed):
-        yield "a token above the counter"
+        yield "an attempt's token exceeds the token counter"
     for directory in state.sessions.draining:
         if directory not in state.sessions.by_directory and directory not in state.sessions.lost:
-            yield f"directory {directory} drains and is not known"
+            yield f"directory {directory} is draining but unknown"
     for directory, id in state.sessions.by_directory.items():
         session = state.sessions.live.get(id)
         if session is None or session.directory != directory:
@@ -90,7 +90,7 @@ def _slots(state: MasterState) -> Iterator[str]:
                 free -= one.size.slots
                 submits += [state.jobs[one.attempt.job].submit] * one.size.slots
         if free < 0 or (waiting and attempts[next(iter(waiting))].size.slots <= free):
-            yield f"session {id} has {free} free slots, and {list(waiting)} wait"
+            yield f"session {id} has {free} free slots while {list(waiting)} are waiting"
     counts = state.assigned.slots
     for what, listed, found in (
         ("queues", counts.queues, Counter(submit.queue for submit in submits)),
@@ -101,7 +101,7 @@ def _slots(state: MasterState) -> Iterator[str]:
             yield f"slots of {what} are {found}, but counted as {listed}"
     in_line = {id for line in state.lines.values() for id in line}
     if in_line != set(state.queued):
-        yield f"jobs that wait for their set-up are {list(state.queued)}, but the setup queues hold {sorted(in_line)}"
+        yield f"the jobs awaiting setup are {list(state.queued)}, but the setup queues hold {sorted(in_line)}"
 
 
 def _output_locks(state: MasterState) -> Iterator[str]:
@@ -111,7 +111,7 @@ def _output_locks(state: MasterState) -> Iterator[str]:
         yield f"output locks of jobs are {reserved}, output paths {paths}"
     tokens = [place.token for lock in state.service.names.locks.values() for place in lock.holders.values()]
     if any(token > state.locks.last_token for token in tokens):
-        yield "a lock's token above the counter"
+        yield "a lock's token exceeds the token counter"
 
 
 def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
@@ -126,7 +126,7 @@ def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
     for partition, second in stage.speculative.items():
         first = stage.running.get(partition)
         if first is None or first.session == second.session or first.token >= second.token:
-            yield f"task {partition} has a second attempt {second}, and the first is {first}"
+            yield f"task {partition} has speculative attempt {second} with original {first}"
     missing = {p for p, value in enumerate(states) if value == TaskState.OPEN} - set(stage.reopened)
     if missing:
         yield f"open tasks that cannot be scheduled: {sorted(missing)}"
@@ -142,7 +142,7 @@ def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
         yield f"outputs by worker are {dict(owners)}, but counted as {stage.outputs}"
     charged = sum(stage.ends.get(cause, 0) for cause in CHARGED)
     if sum(stage.faults.values()) > charged:
-        yield f"{sum(stage.faults.values())} faults charged, {charged} were"
+        yield f"{sum(stage.faults.values())} faults charged, actual {charged}"
 
 
 def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
@@ -175,7 +175,7 @@ def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
     id, exclusions = job.submit.job, job.exclusions
     sources = {source.id for reader in exclusions.cut_off.values() for source in reader.sources}
     if not sources.issuperset(exclusions.unreachable):
-        yield f"{id}: workers {exclusions.unreachable} are unreachable, but no reader says so"
+        yield f"{id}: workers {exclusions.unreachable} are unreachable, but no reader reported them"
     if not job.cleaned_up and (
         lost := {*exclusions.denied, *exclusions.cut_off, *sources} - state.sessions.live.keys()
     ):
@@ -192,9 +192,9 @@ def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAt
     inputs = job.inputs_of(stage, running.attempt.partition)
     if before is not None:
         if before.session != running.session or running not in state.assigned.successors(before):
-            yield f"{running.attempt} follows {before.attempt}, which is elsewhere"
+            yield f"{running.attempt} is chained to {before.attempt}, which is on another worker"
     elif job.phase == JobPhase.QUEUED or not all(one.source.recorded for one in inputs):
-        yield f"{running.attempt} runs too early, and follows no other attempt"
+        yield f"{running.attempt} runs too early, and is not chained to another attempt"
 
 
 def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
@@ -202,7 +202,7 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
     if job.cleaned_up or (job.phase == JobPhase.RUNNING and job.all_sealed()):
         return
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
-        yield f"{job.submit.job}: {job.phase} and nothing runs or can be assigned"
+        yield f"{job.submit.job}: {job.phase} but no task is running or assignable"
     for stage in job.stages.values() if job.phase == JobPhase.RUNNING else ():
         for edge in () if stage.complete else stage.spec.inputs:
             maps = job.stages[edge.source]

@@ -130,4 +130,4 @@ async def outcome(call: Coroutine[Any, Any, Any]) -> JobrunnerError:
         result = await call
     except JobrunnerError as error:
         return error
-    raise AssertionError(f"no error but {result}")
+    raise AssertionError(f"expected an error, got {result}")

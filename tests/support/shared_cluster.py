@@ -53,8 +53,8 @@ class SharedCluster(FakeCluster):
                 continue
             if placement.is_chained:  # It gets a free slot along with its setup, since no other job wants the slot.
                 queue = self.state.jobs[placement.job].submit.queue
-                assert not any(wants.values()), f"not the turn of {placement.job}"
-                assert self.rules.of(queue).share_max == 1, f"{queue} may have no more slots"
+                assert not any(wants.values()), f"{placement.job} was scheduled out of turn"
+                assert self.rules.of(queue).share_max == 1, f"{queue} exceeds its slot limit"
                 continue
             able = []
             for job in (job for job, count in wants.items() if count):
@@ -65,11 +65,13 @@ class SharedCluster(FakeCluster):
                     path = (submit.queue, (submit.queue, submit.user), job)
                     able.append((path, (rule.weight, 1.0, PRIORITY_WEIGHTS[submit.priority])))
             mine = next((entry for entry in able if entry[0][2] == placement.job), None)
-            assert mine is not None, f"{placement.job} may have no more slots"
+            assert mine is not None, f"{placement.job} exceeds its slot limit"
             for level in range(3):
                 turns = {path[level]: (has[path[level]] + 1) / weights[level]
                          for path, weights in able if path[:level] == mine[0][:level]}  # fmt: skip
-                assert turns[mine[0][level]] <= min(turns.values()) * 1.000001, f"not the turn of {mine[0][level]}"
+                assert turns[mine[0][level]] <= min(turns.values()) * 1.000001, (
+                    f"{mine[0][level]} was scheduled out of turn"
+                )
             for key in mine[0]:
                 has[key] += 1
             wants[placement.job] -= 1

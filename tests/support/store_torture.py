@@ -83,7 +83,7 @@ def count_parts(store: ObjectStore, path: str, manifest: dict[str, Any]) -> dict
     counts: Counter[str] = Counter()
     for part in manifest["parts"]:
         data = store.read(f"{path}/{relative_path(part)}")[0]
-        assert len(data) == part["bytes"], f"{part['name']} is not what was committed"
+        assert len(data) == part["bytes"], f"{part['name']} does not match the manifest"
         for line in data.decode().splitlines():
             word, count = line.split("\t")
             assert word not in counts

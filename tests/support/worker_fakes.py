@@ -310,7 +310,7 @@ class Cluster:
         address = await self.master.start()
         self.agent = Agent(agent_config(self.root, (address,), slots=self._slots), self._fork_server, load_worker_web)
         self._life = asyncio.create_task(self.agent.run())
-        await until(lambda: self.master.beats, "the first beat")
+        await until(lambda: self.master.beats, "the first heartbeat")
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -104,4 +104,4 @@ def test_unexecuted_commands_name_existing_files_and_extras() -> None:
             assert (ROOT / path).exists(), line
         for names in re.findall(r"(?:jobrunner|'\.)\[([^]]+)\]", line):
             assert set(names.split(",")) <= set(extras), line
-    assert all(any(line.startswith(begin) for line in lines) for begin in NOT_RUN), "an exception that no page needs"
+    assert all(any(line.startswith(begin) for line in lines) for begin in NOT_RUN), "NOT_RUN has an unused entry"

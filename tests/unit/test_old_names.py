@@ -118,7 +118,7 @@ def test_old_route_has_the_same_handler(path: str) -> None:
     assert found[0] and found == TABLE.find(path.format("history"))
 
 
-def test_old_json_fields_repeat_the_new_ones() -> None:
+def test_old_json_fields_alias_new_ones() -> None:
     lock = ExternalLockStatus("out", "etcd://host", "held", 0)
     status = msgspec.structs.replace(
         status_of(JobState.FAILED), not_promised=("no replace",), resources=ResourceRequest(gpus=1), lock=lock

@@ -35,9 +35,9 @@ def test_module_has_docstring_and_short_functions(path: Path) -> None:
     tree = ast.parse(path.read_text())
     name = str(path.relative_to(ROOT / "jobrunner"))
     page = ast.get_docstring(tree)
-    assert page, f"{name} has no page"
-    assert path.name != "__init__.py" or len(page.splitlines()) <= PAGE_LINES_MAX, f"{name}: a page that nobody reads"
-    assert not FORBIDDEN_NAMES.match(path.stem), f"{name}: a name that says nothing"
+    assert page, f"{name} has no docstring"
+    assert path.name != "__init__.py" or len(page.splitlines()) <= PAGE_LINES_MAX, f"{name}: the docstring is too long"
+    assert not FORBIDDEN_NAMES.match(path.stem), f"{name}: the module name is too generic"
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or 0) - node.lineno + 1
@@ -45,7 +45,7 @@ def test_module_has_docstring_and_short_functions(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_plain_values_are_structs(path: Path) -> None:
+def test_value_classes_are_structs(path: Path) -> None:
     """Defining a frozen dataclass takes 1 ms, 30 times as long as a msgspec.Struct, so 100 add a sixth to a cold start.
 
     The exceptions are classes that users copy with dataclasses.replace, and classes that hide a field.
@@ -54,7 +54,9 @@ def test_plain_values_are_structs(path: Path) -> None:
         return
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ClassDef) and any("dataclass" in ast.unparse(each) for each in node.decorator_list):
-            assert re.search(r"field\(.*(repr|init)=False", ast.unparse(node)), f"{node.name} may be a msgspec.Struct"
+            assert re.search(r"field\(.*(repr|init)=False", ast.unparse(node)), (
+                f"{node.name} should be a msgspec.Struct"
+            )
 
 
 def test_package_has_no_import_cycle() -> None:

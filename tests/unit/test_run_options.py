@@ -88,7 +88,7 @@ def test_front_ends_have_same_options_and_defaults() -> None:
     assert rest == shared | {"id": UUID, "target": "jobs:job", "output": "out"}
 
 
-def test_rest_options_survive_command_line() -> None:
+def test_rest_options_round_trip_through_command_line() -> None:
     """A worker passes a REST request to `jobrunner submit`."""
     body = rest_body(**{name: value for name, value in EXAMPLE.items() if name != "job_id"})
     assert parse_command_line(SubmitOptions, submit_arguments(body)) == EXAMPLE
@@ -156,6 +156,6 @@ def test_error_names_invalid_option(name: str, value: object) -> None:
 
 
 @pytest.mark.parametrize(("name", "value"), [("name", "a\udcff"), ("slots_max", 1 << 64)])
-def test_value_that_cannot_be_sent_is_rejected_by_name(name: str, value: Any) -> None:
+def test_error_names_unserializable_option(name: str, value: Any) -> None:
     with pytest.raises(SpecError, match=f"^{name}: found"):
         validate(JOB, make_request(JOB, input="in", output="out", **{name: value}))

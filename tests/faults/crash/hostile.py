@@ -74,7 +74,7 @@ async def send_frames(address: str, token: str, frames: list[bytes]) -> None:
     ):
         await wire.send_bytes(frames[0])
         for frame in frames[1:]:
-            assert (await wire.receive()).type is aiohttp.WSMsgType.BINARY, "not let in"
+            assert (await wire.receive()).type is aiohttp.WSMsgType.BINARY, "the handshake was rejected"
             await wire.send_bytes(frame)
         while (await wire.receive()).type is aiohttp.WSMsgType.BINARY:
             pass

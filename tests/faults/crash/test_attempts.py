@@ -153,7 +153,7 @@ def test_kill_leaves_no_process(cluster: LocalCluster, tmp_path: Path) -> None:
     assert all(running(number) for number in numbers)
     killed = jobrunner(cluster, "kill", job)
     assert killed.returncode == 0, killed.stderr
-    wait_until(lambda: not any(running(number) for number in numbers), what="the end of every process")
+    wait_until(lambda: not any(running(number) for number in numbers), what="every process to exit")
     status = cluster.client.job(job).ended(120, cleanup=True)
     assert status.state == JobState.KILLED
     assert jobrunner(cluster, "wait", job).returncode == 4

@@ -68,8 +68,8 @@ def test_wall_clock_jumps_do_not_expire_leases_or_stall_jobs(tmp_path: Path) -> 
             assert not lost_workers(running)
             jump(clocks, {f"master-{slot}": HOUR_S for slot in range(3)})
             (clocks / "planted").touch()
-            wait_until(lambda: lock.state is LeaseState.LOST, what="losing the lock by an hour that nobody lived")
-            wait_until(lambda: lost_workers(running), what="losing the worker by the same hour")
+            wait_until(lambda: lock.state is LeaseState.LOST, what="the clock jump to expire the lock")
+            wait_until(lambda: lost_workers(running), what="the clock jump to expire the worker")
         assert status.state == JobState.COMMITTED, status
         assert read_counts(tmp_path / "out") == text.counts
         assert not [stage for stage in status.stages if stage.attempts.get("lost") or stage.attempts.get("failed")]

@@ -109,13 +109,13 @@ def test_zombie_worker_does_not_modify_output(field: Testbed, point: str) -> Non
     before = names_and_times(Path(status.output))
     # Resume the slot alone first: with its agent still paused, it runs as far as it can.
     field.cluster.resume([slot])
-    wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
+    wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
     assert names_and_times(Path(status.output)) == before
     field.cluster.resume(stopped)
-    wait_until(lambda: not process_state(slot), what="the end of the zombie")
+    wait_until(lambda: not process_state(slot), what="the zombie to exit")
     # A setup that resumed before its first mkdir recreates the staging directory, until its agent learns that the job
     # has ended.
-    wait_until(lambda: is_alone(Path(status.output)), what="the end of a stage made too late")
+    wait_until(lambda: is_alone(Path(status.output)), what="deletion of the stale staging directory")
     assert names_and_times(Path(status.output)) == before
     check_output(field.cluster, status, field.text)
 
@@ -200,4 +200,6 @@ def names_and_times(output: Path) -> dict[str, tuple[int, int]]:
 def assert_nothing_was_lost(status: JobStatus) -> None:
     """Assert that no task ran twice."""
     for stage in status.stages:
-        assert stage.attempts.get("started") == stage.tasks, f"{stage.name}: {stage.attempts} for {stage.tasks} tasks"
+        assert stage.attempts.get("started") == stage.tasks, (
+            f"{stage.name}: attempts {stage.attempts} for {stage.tasks} tasks"
+        )

@@ -46,7 +46,7 @@ def by_signal(name: str, steps: Callable[[], None]) -> None:
         finally:
             os._exit(99)
     _, status = os.waitpid(child, 0)
-    assert os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL, f"{name} was not passed"
+    assert os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL, f"failpoint {name} was not hit"
 
 
 def by_error(name: str, steps: Callable[[], None]) -> None:

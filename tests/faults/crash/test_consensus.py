@@ -212,7 +212,7 @@ def test_paused_holder_knows_its_lock_is_lost(running: World, tmp_path: Path) ->
             with client.lock("believed", ttl=5, wait=30) as lock:
                 granted_at = time.monotonic()
                 holder.send_signal(signal.SIGCONT)
-                wait_until(lambda: b"lost" in (tmp_path / "lines").read_bytes(), what="the holder's knowledge")
+                wait_until(lambda: b"lost" in (tmp_path / "lines").read_bytes(), what="the holder to detect the loss")
                 lock.check()
         finally:
             holder.kill()
@@ -276,7 +276,7 @@ def test_request_without_response_reports_unknown_outcome(running: World) -> Non
             except Unavailable:  # The short timeout can expire on a busy machine.
                 return False
 
-        wait_until(is_answered, what="an answer in time")
+        wait_until(is_answered, what="a timely response")
         running.network.cut(*((each, OTHERS) for each in range(3)))  # Requests arrive, responses do not.
         with pytest.raises(Unknown):
             put(client, "perhaps", "after")
@@ -299,7 +299,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
         put(client, "hostile", "before")
         for data in hostile.unauthenticated_payloads():
             assert hostile.send_raw(daemon.listen, data)[:12] in (b"", b"HTTP/1.0 400", b"HTTP/1.1 401")
-        assert not logged_since(log, before), "whoever has no token can fill the disk"
+        assert not logged_since(log, before), "an unauthenticated client could fill the disk with log messages"
         other = running.cluster.masters[(leader + 1) % 3].member
         limit = running.cluster.cluster.settings().limits.frame_bytes_max
         frames = hostile.authenticated_frames(client.cluster().cluster_id, other, bomb, limit)

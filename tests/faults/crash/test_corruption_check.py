@@ -32,7 +32,7 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
                 params={"reduce_gate": str(gate)},
             )  # fmt: skip
             faults.wait_fired("master.state.altered")
-            wait_until(lambda: not cluster.masters[master_id].alive, what="the end of the altered master")
+            wait_until(lambda: not cluster.masters[master_id].alive, what="the diverged master to exit")
             assert "state differs" in log_of(cluster, master_id)
             gate.touch()
             check_output(cluster, handle.ended(120, cleanup=True), text)
@@ -40,7 +40,7 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
             cluster.start_missing(wait=False)
             wait_until(lambda: log_of(cluster, master_id).count("must not run on this directory again") > before,
                        what="the second refusal")  # fmt: skip
-            wait_until(lambda: not cluster.masters[master_id].alive, what="the end of the second start")
+            wait_until(lambda: not cluster.masters[master_id].alive, what="the second start to finish")
         except BaseException:
             print(cluster.logs())
             raise

@@ -49,7 +49,7 @@ def processes_of(directory: Path) -> list[int]:
 
 def wait_for_no_processes(directory: Path) -> None:
     """Wait for all processes to exit. A worker's children are killed on its exit and may outlive `cluster down`."""
-    wait_until(lambda: not processes_of(directory), timeout_s=30, what="the end of all processes")
+    wait_until(lambda: not processes_of(directory), timeout_s=30, what="all processes to exit")
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_master_exits_with_error_after_its_directory_is_deleted(home: Path) -> N
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "0")
     cluster = ClusterDir.read(home)
     shutil.rmtree(home / "master-1")
-    wait_until(lambda: not cluster.master(1).alive, timeout_s=20, what="the end of master 1")
+    wait_until(lambda: not cluster.master(1).alive, timeout_s=20, what="master 1 to exit")
     assert "was deleted" in (home / "master-1" / "master.log").read_text()
     assert "masters add --replace 1" in jobrunner("cluster", "up", "--dir", home, status=5)
     jobrunner("masters", "add", "--replace", "1", "--dir", home)
@@ -104,7 +104,7 @@ def test_all_daemons_exit_after_cluster_directory_is_deleted(home: Path) -> None
     jobrunner("cluster", "up", "--dir", home, "--masters", "3", "--workers", "2", "--slots", "1")
     while home.exists():
         shutil.rmtree(home, ignore_errors=True)  # Daemons are still writing there.
-    wait_until(lambda: not processes_of(home), timeout_s=20, what="the end of all daemons")
+    wait_until(lambda: not processes_of(home), timeout_s=20, what="all daemons to exit")
     assert not home.exists()
 
 

@@ -81,7 +81,7 @@ def test_signal_to_process_group_kills_job_cleanly(tmp_path: Path, number: signa
         assert run.process.returncode == 130, (out, err)
         assert not (tmp_path / "out").exists()
         assert run.left() == []
-        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="the end of its processes")
+        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="its processes to exit")
         assert list((tmp_path / "tmp").iterdir()) == []
 
 
@@ -102,7 +102,7 @@ def test_no_process_outlives_killed_supervisor(tmp_path: Path) -> None:
         os.kill(zygote, signal.SIGKILL)
         run.process.send_signal(signal.SIGINT)
         run.end()
-        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="the end of its processes")
+        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="its processes to exit")
 
 
 def test_job_fails_if_worker_cannot_start(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_gc_deletes_leftovers_of_killed_run_but_keeps_failed_run(tmp_path: Path)
     assert gc(tmp, "--delete") == f"deleted: {left}\n"
     assert not run.left()
     kill_a_run(tmp_path, tmp)
-    assert run.left(), "the killed run has a staging directory"
+    assert run.left(), "the killed run should leave a staging directory"
     unknown = tmp_path / f".out.jr-{job_id_from_number(1)}"
     unknown.mkdir()
     with embedded(tmp_path, map_s=0.5) as run:
@@ -147,11 +147,11 @@ def kill_a_run(directory: Path, tmp: Path) -> set[Path]:
     before = set(tmp.iterdir())
     with embedded(directory, map_s=30) as run:
         pids = run.wait_running()
-        assert "no leftovers" in gc(tmp, "--delete"), "it runs"
+        assert "no leftovers" in gc(tmp, "--delete"), "the job is still running"
         left = set(tmp.iterdir()) & before
         run.process.kill()
         run.end()
-        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="the end of its processes")
+        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="its processes to exit")
     return left
 
 

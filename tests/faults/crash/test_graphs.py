@@ -24,7 +24,7 @@ def test_diamond_broadcast_and_two_outputs_survive_killed_worker(tmp_path: Path)
         gate.touch()
         status = handle.ended(120, cleanup=True)
     assert status.state == JobState.COMMITTED, status
-    assert status.stages[0].attempts["started"] > 6, "the shared parent did not run again"
+    assert status.stages[0].attempts["started"] > 6, "the shared parent was not rerun"
     assert all(stage.attempts["failed"] == 0 for stage in status.stages)
     assert "reads sales (one-to-one), reads rates (broadcast)" in status_text(status)
     check_sales_output(output)

@@ -59,7 +59,7 @@ def alive(pid: int) -> bool:
         return False
 
 
-def test_killed_holders_lock_passes_on_after_ttl_and_delay(cluster: LocalCluster, client: Client) -> None:
+def test_lock_of_killed_holder_is_regranted_after_ttl_and_delay(cluster: LocalCluster, client: Client) -> None:
     """An early handover could race with the holder's last writes, but kill -9 must not block the lock forever."""
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(cluster.directory), "6", "1"], stdout=subprocess.PIPE, text=True
@@ -149,7 +149,7 @@ def test_command_under_lock_is_killed_when_masters_are_unresponsive(cluster: Loc
         for master in cluster.masters:
             stopped += cluster.pause(master)
         stopped_at = time.monotonic()
-        wait_until(lambda: not any(alive(pid) for pid in members), what="the command's end")
+        wait_until(lambda: not any(alive(pid) for pid in members), what="the command to exit")
         assert time.monotonic() - stopped_at < 15  # Well before the timeout for reaching the masters.
         out, error = process.communicate(timeout=90)
         assert process.returncode == 3
@@ -168,13 +168,13 @@ def test_lock_is_in_doubt_during_master_pause_and_recovers(cluster: LocalCluster
     lock.acquire()
     stopped = [pid for master in cluster.masters for pid in cluster.pause(master)]
     try:
-        wait_until(lambda: lock.state is LeaseState.IN_DOUBT, what="doubt")
-        wait_until(lambda: LeaseState.IN_DOUBT in turns, what="word of it")
+        wait_until(lambda: lock.state is LeaseState.IN_DOUBT, what="the lock to be in doubt")
+        wait_until(lambda: LeaseState.IN_DOUBT in turns, what="the callback")
         with pytest.raises(LockInDoubt):
             lock.check()
     finally:
         cluster.resume(stopped)
-    wait_until(lambda: lock.state is not LeaseState.IN_DOUBT, what="the masters' word")
+    wait_until(lambda: lock.state is not LeaseState.IN_DOUBT, what="the doubt to clear")
     lock.release()
 
 
@@ -200,14 +200,14 @@ def test_cli_lists_and_force_releases_locks(cluster: LocalCluster, client: Clien
     assert "shown/here" in shown and f":{os.getpid()}" in shown
     assert f'"token": {lock.token}' in locks("--json")
     locks("release", "shown/here", "--reason", "it hangs")
-    wait_until(lambda: lock.state is LeaseState.LOST, what="the holder's knowledge")
+    wait_until(lambda: lock.state is LeaseState.LOST, what="the holder to detect the loss")
     with pytest.raises(LockLost):
         lock.check()
     assert "it hangs" in locks()
     locks("release", "shown/here", "--reason", "again", status=2)
 
 
-def test_job_and_client_exclude_each_other_from_output(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
+def test_output_lock_excludes_both_jobs_and_clients(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     """Jobs take the lock named `output:` plus the directory's canonical URL."""
     text = make_text(tmp_path / "in", files=2, slow=0)
     output = tmp_path / "out"

@@ -100,14 +100,16 @@ def field(shared: Testbed) -> Testbed:
 
 def has_started(status: JobStatus, stage: str) -> bool:
     """Return whether the stage has started attempts and the job has not ended."""
-    assert status.state not in ENDED, f"it is over before it was struck: {status}"
+    assert status.state not in ENDED, f"the job ended before the fault was injected: {status}"
     return any(each.running or each.done for each in status.stages if each.name == stage)
 
 
 def assert_nothing_was_redone(status: JobStatus) -> None:
     """Assert that each task had exactly one attempt."""
     for stage in status.stages:
-        assert stage.attempts.get("started") == stage.tasks, f"{stage.name}: {stage.attempts} for {stage.tasks} tasks"
+        assert stage.attempts.get("started") == stage.tasks, (
+            f"{stage.name}: attempts {stage.attempts} for {stage.tasks} tasks"
+        )
 
 
 def assert_no_worker_was_lost(status: JobStatus) -> None:
@@ -168,7 +170,7 @@ def test_paused_leader_is_replaced_and_resumes_as_follower(field: Testbed) -> No
         time.sleep(TTL_S + 0.5)
     make_ready(field.cluster)
     assert_nothing_was_redone(status)
-    assert count_commands(field.cluster, EndSession) == ended_before, "a worker was expired"
+    assert count_commands(field.cluster, EndSession) == ended_before, "a worker session expired"
     field.check(field.submit())
 
 
@@ -183,9 +185,9 @@ def test_paused_follower_does_not_block_and_catches_up(field: Testbed) -> None:
         leader, epoch = field.cluster.leader().id, field.cluster.status().epoch
     assert_nothing_was_redone(status)
     applied = {master.id: master.applied_index for master in field.cluster.status().masters}[leader]
-    wait_until(lambda: field.cluster.status().masters[follower].applied_index >= applied, what="catching up")
+    wait_until(lambda: field.cluster.status().masters[follower].applied_index >= applied, what="catch-up")
     info = field.cluster.status()
-    assert (info.leader, info.epoch) == (leader, epoch), "the woken follower has disturbed the leader"
+    assert (info.leader, info.epoch) == (leader, epoch), "the resumed follower disrupted the leader"
     assert count_commands(field.cluster, EndSession) == ended_before
 
 
@@ -377,7 +379,7 @@ def test_ctrl_c_terminates_embedded_run_cleanly(field: Testbed) -> None:
         assert not run.output.exists()
         wait_until(lambda: not [path for path in run.output.parent.iterdir() if ".jr-" in path.name], what="clean-up")
         check_no_temporary_files(run.output)
-        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="the end of its processes")
+        wait_until(lambda: all(not process_alive(pid) for pid in pids), what="its processes to exit")
         assert all(str(path) in err for path in run.temporary.iterdir()), err
 
 

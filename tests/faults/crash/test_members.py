@@ -131,7 +131,7 @@ def test_resumed_removed_master_does_not_disrupt_group(field: Testbed) -> None:
     handle, gate = field.submit()
     epoch = cluster.status().epoch
     cluster.resume(pids)
-    wait_until(lambda: not daemon.alive, what="the end of the removed master")
+    wait_until(lambda: not daemon.alive, what="the removed master to exit")
     field.check(handle, gate)
     assert cluster.status().epoch == epoch
     log = (cluster.directory / f"master-{info.id}" / "master.log").read_text()
@@ -150,7 +150,7 @@ def test_leader_can_be_removed_and_new_master_added(field: Testbed) -> None:
     jobrunner(cluster.directory, "masters", "remove", str(lost.id))
     assert lost.member not in {master.member for master in cluster.status().masters}
     jobrunner(cluster.directory, "masters", "add")
-    jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))  # A repeat is a no-op.
+    jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))  # Repeating it is a no-op.
     assert field.roles() == ["follower", "follower", "leader"]
     field.check(handle, gate)
     assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
@@ -249,7 +249,7 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
         status = cluster.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)
         maps = next(stage for stage in status.stages if stage.name == "map")
-        assert maps.attempts["started"] == maps.tasks, "map output on the workers' disks was not taken again"
+        assert maps.attempts["started"] == maps.tasks, "existing map output was not reused"
 
 
 @contextmanager
@@ -269,7 +269,7 @@ def kill_all(cluster: LocalCluster) -> None:
     """Kill every process, as in a power loss."""
     for daemon in [*cluster.masters, *cluster.workers]:
         os.kill(daemon.pid, signal.SIGKILL)
-    wait_until(lambda: not any(daemon.alive for daemon in [*cluster.masters, *cluster.workers]), what="their end")
+    wait_until(lambda: not any(daemon.alive for daemon in [*cluster.masters, *cluster.workers]), what="them to exit")
 
 
 def check_counts(state: JobState, output: Path, text: Text) -> None:

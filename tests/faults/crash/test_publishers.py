@@ -53,8 +53,8 @@ def test_slow_publication_is_speculated_and_leaves_one_output(
     assert [sum(f"{handle.id}/publish/" in one for one in w.running) for w in cluster.status().workers] == [1, 1]
     end_stopped([pids[name] for name in woken])
     status = handle.ended(120, cleanup=True)
-    wait_until(lambda: all(process_state(pid) != "T" for pid in pids.values()), what="the end of the slower publisher")
-    wait_until(lambda: not entries(tmp_path, "*.jr-*"), what="the clean-up after a late second set-up")
+    wait_until(lambda: all(process_state(pid) != "T" for pid in pids.values()), what="the slower publisher to exit")
+    wait_until(lambda: not entries(tmp_path, "*.jr-*"), what="cleanup after a late second setup")
     check_output(cluster, status, text)
     assert len(entries(tmp_path / "out", "part-*")) == FILES
     events = handle.history().events

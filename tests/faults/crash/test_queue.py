@@ -42,4 +42,6 @@ def test_job_backlog_does_not_crash_worker_across_failover(tmp_path: Path) -> No
             assert read_counts(output) == text.counts
         check_no_temporary_files(outputs[0])
         assert [one.pid for one in cluster.status().workers] == [worker.pid]
-        assert (cluster.directory / "worker-0" / "worker.log").read_text().count(" session ") == 1, "one for all"
+        assert (cluster.directory / "worker-0" / "worker.log").read_text().count(" session ") == 1, (
+            "expected a single session for all jobs"
+        )

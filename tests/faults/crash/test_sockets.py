@@ -64,5 +64,7 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
             for number in range(100):  # Each needs a new segment, and some a snapshot.
                 newcomer.kv.put(f"key-{number % 7}", bytes(4096))
             newcomer.submit(limits, input=[tmp_path / "in.txt"], output=tmp_path / "out").wait()
-        assert (tmp_path / "out" / "part-00000.txt").read_text() == f"soft\t{FEW}\n", "user code has another limit"
+        assert (tmp_path / "out" / "part-00000.txt").read_text() == f"soft\t{FEW}\n", (
+            "user code must see the original limit"
+        )
         assert all(each.alive for each in daemons)

@@ -30,7 +30,7 @@ def test_job_survives_worker_kill_during_merges(tmp_path: Path) -> None:
             wake_slots(cluster)
             return handle.status().state in (JobState.COMMITTED, JobState.FAILED)
 
-        wait_until(ended, timeout_s=120, what="the end of the job")
+        wait_until(ended, timeout_s=120, what="the job to finish")
         status = handle.ended(120, cleanup=True)
         check_output(cluster, status, text)
         stages = {stage.name: stage for stage in status.stages}

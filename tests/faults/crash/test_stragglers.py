@@ -29,7 +29,7 @@ def stage_of(handle: JobHandle, name: str) -> StageStatus:
 
 @pytest.mark.parametrize("late", ["first", "second"])
 @pytest.mark.parametrize(("stage", "words"), [("map", "word{}"), ("reduce", "slow{}")])
-def test_only_one_of_two_finished_attempts_counts(
+def test_only_one_of_two_finished_attempts_wins(
     cluster: LocalCluster, tmp_path: Path, stage: str, words: str, late: str
 ) -> None:
     """Rows must not be duplicated, or deleted along with the losing attempt's files.

@@ -91,7 +91,7 @@ def wake_until_ended(run: Run) -> None:
         wake_slots(run.cluster)
         return run.handle.status().state in (JobState.COMMITTED, JobState.FAILED)
 
-    wait_until(ended, timeout_s=120, what="the end of the job")
+    wait_until(ended, timeout_s=120, what="the job to finish")
 
 
 # --- killed ----------------------------------------------------------------------------------------------------------
@@ -129,7 +129,7 @@ def test_job_survives_worker_kill_while_all_slots_reduce(cluster: LocalCluster, 
     run.wait_at_gate("reduce", 4)
     cluster.kill_worker(1)
     run.wait_for("reduce", lambda stage: stage.attempts["lost"] == 2, "the loss of two reduces")
-    run.wait_for("map", lambda stage: stage.done < MAPS, "maps that are open again")
+    run.wait_for("map", lambda stage: stage.done < MAPS, "the maps to reopen")
     time.sleep(0.5)  # Allow time for a wrongful restart of the two remaining reduces.
     run.gate.open("reduce")
     stages = run.check()
@@ -148,7 +148,7 @@ def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
         run.gate.open("reduce")
         cluster.start_missing()
         stages = run.check()
-        assert stages["map"].attempts["started"] == MAPS, "finished maps ran again"
+        assert stages["map"].attempts["started"] == MAPS, "finished maps were rerun"
 
         run = Run(cluster, tmp_path / "joined", "map")
         run.wait_at_gate("map", 2)
@@ -187,7 +187,7 @@ def test_zombie_worker_does_not_modify_replaced_output(
         time.sleep(1.0)
         assert hashes(first.output) == before
     cluster.resume(pids)
-    wait_until(lambda: state_of(cluster, 0) == "live", what="the woken worker's new session")
+    wait_until(lambda: state_of(cluster, 0) == "live", what="the resumed worker's new session")
     home = cluster.directory / "worker-0"
     wait_until(
         lambda: not [path for path in home.glob(f"*/{first.handle.id}*") if path.parent.name != "answers"],
@@ -210,17 +210,19 @@ def test_setup_resumed_after_job_end_leaves_no_files(cluster: LocalCluster, tmp_
     cluster.kill_worker(1)  # Give it the newer session, so that the setup goes to the other worker.
     cluster.start_missing(env={})
     run = Run(cluster, tmp_path)
-    wait_until(lambda: stopped_slots(cluster, 0), what="a stopped set-up")
+    wait_until(lambda: stopped_slots(cluster, 0), what="a paused setup")
     slots = stopped_slots(cluster, 0)
     pids = cluster.pause(cluster.workers[0])
     run.handle.kill()
     assert run.handle.ended(120, cleanup=True).state == JobState.KILLED
     check_no_temporary_files(run.output)
     cluster.resume(slots)
-    wait_until(lambda: [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="the stage made again")
+    wait_until(
+        lambda: [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="the recreated staging directory"
+    )
     cluster.resume(pids)
-    wait_until(lambda: not [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="its clean-up")
-    wait_until(lambda: state_of(cluster, 0) == "live", what="the woken worker's new session")
+    wait_until(lambda: not [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="its cleanup")
+    wait_until(lambda: state_of(cluster, 0) == "live", what="the resumed worker's new session")
     cluster.kill_worker(0)  # This also clears its failpoint.
     time.sleep(0.5)
     check_no_temporary_files(run.output)
@@ -306,7 +308,7 @@ def test_changed_input_fails_job_naming_file(cluster: LocalCluster, tmp_path: Pa
     assert status.state == JobState.FAILED
     assert status.error is not None and status.error.kind == "input_changed"
     assert "007.txt" in status.error.message
-    assert not any(stage.attempts["failed"] for stage in status.stages), "no task is to blame"
+    assert not any(stage.attempts["failed"] for stage in status.stages), "no failure should be charged to a task"
     assert not run.output.exists()
     check_no_temporary_files(run.output)
 

@@ -111,7 +111,7 @@ class FuzzedMaster:
         assert encode_state(self.replica) == snapshot, "the replicas differ"
         self.replica = decode_state(snapshot)
         assert encode_state(self.replica) == snapshot, "the snapshot does not restore the state"
-        assert state_hash(self.replica) == hashed, "the restored state has another hash"
+        assert state_hash(self.replica) == hashed, "the restored state has a different hash"
 
     def now(self) -> float:
         return self.seconds

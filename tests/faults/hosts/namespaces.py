@@ -101,7 +101,7 @@ class Host:
 
     def popen(self, argv: Sequence[str], *, env: Mapping[str, str] = {}, **options: object) -> "subprocess.Popen[str]":
         """Start a program on this host, in /tmp/home. `options` are those of Popen."""
-        assert self._init is not None, f"{self.name} is off"
+        assert self._init is not None, f"{self.name} is powered off"
         pid = self._init.pid
         enter = _enter(pid, "--net", "--mount", "--uts", f"--pid=/proc/{pid}/ns/pid_for_children")
         environ = {"PATH": PATH, "HOME": "/tmp/home", "USER": "root", "LANG": "C.UTF-8", "PYTHONPATH": str(ROOT)}
@@ -149,7 +149,7 @@ class Host:
             self._init = None
 
     def power_on(self) -> None:
-        assert self._init is None, f"{self.name} is on"
+        assert self._init is None, f"{self.name} is already powered on"
         unshare = ["unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         self._init = _start_init([*self._switch.enter, *unshare], self._boot_script())
         mac = f"02:00:00:00:00:{int(self.address.rpartition('.')[2]):02x}"  # Constant, for the others' ARP caches.

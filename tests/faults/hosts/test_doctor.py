@@ -90,10 +90,10 @@ def restart_worker(cluster: Deployment, name: str, **env: str) -> None:
     wait_until(lambda: pids() not in ([], before), what=f"a new worker on {name}")
 
 
-def test_healthy_cluster_has_no_problem(cluster: Deployment) -> None:
+def test_healthy_cluster_reports_no_problems(cluster: Deployment) -> None:
     job = cluster.submit("examples/wordcount.py", BOOKS, "--output", f"{SHARED}/counts")
     assert cluster.wait(job)["state"] == "committed"
-    wait_until(lambda: sorted(os.listdir(cluster.shared)) == ["books", "counts"], what="the clean-up")
+    wait_until(lambda: sorted(os.listdir(cluster.shared)) == ["books", "counts"], what="cleanup")
     output_changed_ns = (cluster.shared / "counts").stat().st_mtime_ns
 
     report = doctor(cluster, BOOKS, f"{BOOKS}/a*.txt", f"{SHARED}/counts", f"{SHARED}/new/year/out")
@@ -191,11 +191,11 @@ def test_version_mismatch_clock_skew_and_full_disk_are_reported(cluster: Deploym
     site = cluster["d"].disk / "tmp/site"
     (site / "cloudpickle-2.0.0.dist-info").mkdir(parents=True)
     (site / "cloudpickle-2.0.0.dist-info/METADATA").write_text("Name: cloudpickle\nVersion: 2.0.0\n")
-    # The wall clock is the one thing that namespaces do not separate.
+    # Namespaces do not isolate the wall clock.
     (site / "sitecustomize.py").write_text("import time\nreal = time.time_ns\ntime.time_ns = lambda: real() + 10**12\n")
     undo.callback(restart_worker, cluster, "d")
     restart_worker(cluster, "d", PYTHONPATH=f"/tmp/site:{ROOT}")
-    cluster["d"].signal("worker", "STOP")  # It must not see its directory empty.
+    cluster["d"].signal("worker", "STOP")  # It must never observe an empty directory.
     cluster["d"].run("cp -a /etc/jobrunner/worker-1 /tmp/worker-1")
     mount(undo, cluster["d"], "-t tmpfs -o size=64m small", "/etc/jobrunner/worker-1")
     cluster["d"].run("cp -a /tmp/worker-1 /etc/jobrunner")
@@ -239,7 +239,7 @@ def test_lost_worker_is_reported_until_forgotten(deploy: Deploy) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["nosuch://x/y"], ["s3:/bucket"], ["sftp://a:secret@b/c"], ["--timeout", "0"]])
-def test_bad_input_gets_one_line_and_status_2(cluster: Deployment, arguments: list[str]) -> None:
+def test_bad_input_gives_one_line_error_and_status_2(cluster: Deployment, arguments: list[str]) -> None:
     done = cluster.jobrunner("doctor", *arguments, check=False)
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (2, "", 1), done.stderr
     assert "secret" not in done.stderr

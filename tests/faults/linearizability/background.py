@@ -41,7 +41,7 @@ class _Background(threading.Thread):
         self.join(timeout_s)
         if self._error is not None:
             raise self._error
-        assert not self.is_alive(), f"{self.name} does not end"
+        assert not self.is_alive(), f"{self.name} did not stop"
 
 
 class Jobs:

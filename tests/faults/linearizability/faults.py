@@ -140,7 +140,7 @@ def leader_disk_full(world: World, rng: random.Random) -> Iterator[None]:
     size = _written(_newest_log(world.cluster.directory / f"master-{daemon.id}").read_bytes())
     fill_disk(daemon, min(size + 4096, 60_000))  # Less than a segment.
     status = end_of(daemon.pid, timeout_s=60)
-    assert status == 6, f"a master whose log cannot be written ended with {status}"
+    assert status == 6, f"a master with an unwritable log exited with status {status}"
     yield
     world.cluster.start_missing(wait=False)
 
@@ -160,7 +160,7 @@ def follower_damaged(world: World, rng: random.Random) -> Iterator[None]:
     path.write_bytes(good[:place] + bytes([good[place] ^ 0x10]) + good[place + 1 :])
     world.cluster.start_missing(wait=False)
     status = end_of(world.cluster.masters[master_id].pid, timeout_s=60)
-    assert status == 5, f"a master with a damaged log ended with {status}"
+    assert status == 5, f"a master with a corrupt log exited with status {status}"
     assert world.leader() != master_id
     yield
     path.write_bytes(good)
@@ -243,7 +243,7 @@ def strike(world: World, fault: Fault, rng: random.Random, *, hold_s: float) -> 
     next(course)
     time.sleep(hold_s)
     for _ in course:
-        raise AssertionError("a fault yields once")
+        raise AssertionError("a fault must yield exactly once")
     wait_until(lambda: len(world.infos()) == len(world.cluster.masters), what="all masters")
 
 

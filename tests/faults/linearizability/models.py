@@ -109,7 +109,7 @@ class LockModel:
     def step(self, state: Held, operation: Operation) -> Iterable[Held]:
         if operation.kind == "acquire":
             token, shared = operation.output, operation.input == "shared"
-            assert isinstance(token, int), "an acquire without a response is omitted"
+            assert isinstance(token, int), "an acquire without a response must be omitted"
             is_free = not state.tokens or (state.shared and shared)
             return [Held(state.tokens | {token}, shared, token)] if is_free and token > state.highest else []
         left = state.tokens - {operation.input}

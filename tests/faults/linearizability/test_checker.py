@@ -124,8 +124,10 @@ def test_lock_queue_is_fifo() -> None:
     """A waiter is served before all later arrivals, including readers."""
     first = look(0, [(1, 10), (2, 11)], [(9, 3)])
     assert check_wait_queues([first, look(1, [(2, 11)], [(1, 4)])]) == 1
-    assert check_wait_queues([first, look(1, [(2, 12), (1, 14)], [(3, 4)])]) == 0, "they left, and came again"
-    assert check_wait_queues([first, look(0.2, [(1, 10)], [(2, 4)])]) == 0, "looks at once have no order"
+    assert check_wait_queues([first, look(1, [(2, 12), (1, 14)], [(3, 4)])]) == 0, (
+        "the waiters left the queue and rejoined"
+    )
+    assert check_wait_queues([first, look(0.2, [(1, 10)], [(2, 4)])]) == 0, "concurrent observations are unordered"
     for wrong in (look(1, [(1, 10)], [(2, 4)]), look(1, [(2, 11), (1, 10)], [(9, 3)]), look(1, [(1, 10)], [(5, 4)])):
         with pytest.raises(AssertionError):
             check_wait_queues([first, wrong])

@@ -75,7 +75,7 @@ class World:
         """Wait until all masters are running and have caught up with a leader."""
         wait_until(lambda: len(self.infos()) == len(self.cluster.masters), what="all masters")
         index = next(info.commit_index for info in self.infos() if info.id == self.leader())
-        wait_until(lambda: all(info.applied_index >= index for info in self.infos()), what="catching up")
+        wait_until(lambda: all(info.applied_index >= index for info in self.infos()), what="catch-up")
 
     def replace_disk(self, master_id: int) -> None:
         """Restart a master whose directory is gone, and wait until it replaces the lost member."""
@@ -150,7 +150,7 @@ def check_exclusion(history: History) -> None:
         for one, other in itertools.combinations(intervals, 2):
             (_, until, token, shared), (since, _, later, also) = one, other
             if not (shared and also):
-                assert until <= since, f"{name}: tokens {token} and {later} both believed to hold at {since:.6f}"
+                assert until <= since, f"{name}: the holders of tokens {token} and {later} overlap at {since:.6f}"
                 assert token < later, f"{name}: token {later} was granted after {token}"
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from jobrunner.testing import LocalCluster
 
-pytest.importorskip("playwright", reason="the pages are tested with the extra test-all")
+pytest.importorskip("playwright", reason="the web UI tests need the test-all extra")
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
 CHROMIUM = os.environ.get("JOBRUNNER_CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
@@ -31,7 +31,7 @@ SETTINGS = {"input.split_files_max": 1, "attempt.failures_max": 2, "attempt.spec
 @pytest.fixture(scope="package")  # Its event loop would interfere with other packages' clusters.
 def browser() -> Iterator[Browser]:
     if not CHROMIUM:
-        pytest.skip("there is no Chromium: install it, or name it in JOBRUNNER_CHROMIUM")
+        pytest.skip("Chromium not found: install it or set JOBRUNNER_CHROMIUM")
     with sync_playwright() as playwright:
         rule = f"--host-resolver-rules=MAP {OTHER_NAME} 127.0.0.1"
         found = playwright.chromium.launch(executable_path=CHROMIUM, args=[rule])

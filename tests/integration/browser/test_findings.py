@@ -67,7 +67,7 @@ def page(browser: Browser) -> Iterator[Page]:
 @pytest.mark.parametrize(
     ("name", "has", "rows", "text", "has_not", "other_rows"), CASES, ids=[case[0] for case in CASES]
 )
-def test_finding_appears_only_when_it_applies(
+def test_finding_appears_only_when_applicable(
     page: Page, name: str, has: Any, rows: Rows, text: str, has_not: Any, other_rows: Rows
 ) -> None:
     assert (page.evaluate(RUN, [name, has, rows]) or "").startswith(text)

@@ -80,4 +80,4 @@ def test_million_tasks_are_drawn_on_demand(job: str, visit: Visit) -> None:
         page.locator("job-timeline .u-over").first.hover(position={"x": 300, "y": 40 + next(rows) % 20})
         return "Drag to zoom" in (page.locator("job-timeline .tip").text_content() or "")
 
-    wait_until(says_what_it_is, what="a tip")
+    wait_until(says_what_it_is, what="a tooltip")

@@ -131,7 +131,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield made
 
 
-def test_splits_that_are_not_files_mix_with_files(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_non_file_splits_can_be_combined_with_files(cluster: LocalCluster, tmp_path: Path) -> None:
     url = make_table(tmp_path / "db", "abcab")
     check_input_format(Table(), url, expected=list(enumerate("abcab", 1)))
     (tmp_path / "in.txt").write_text("a d\n")
@@ -144,7 +144,7 @@ def test_splits_that_are_not_files_mix_with_files(cluster: LocalCluster, tmp_pat
 
 
 @pytest.mark.parametrize("words", ["dbeca", ""])
-def test_total_order_samples_splits_that_are_not_files(cluster: LocalCluster, tmp_path: Path, words: str) -> None:
+def test_total_order_samples_non_file_splits(cluster: LocalCluster, tmp_path: Path, words: str) -> None:
     job = jr.Job(map=word_of_row, reduce=jr.Count(), input_format=Table(), partition=jr.TotalOrder())
     cluster.client.submit(job, input=make_table(tmp_path / "db", words), output=tmp_path / "out", reducers=2).wait()
     output = jr.open_output(tmp_path / "out")

@@ -262,7 +262,7 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
     assert "tasks use this worker's environment variable PATH" in done.stderr
 
 
-def test_submitter_is_warned_of_a_statement_that_workers_skip(project: Project) -> None:
+def test_submitter_warns_about_statement_that_workers_skip(project: Project) -> None:
     done = project.start("RATE = os.environ['RATE']\njob = Job(map=lambda line: [(line, RATE)])")
     assert done.returncode == 0 and "script.py, line 7 is skipped on this worker" in done.stderr
 

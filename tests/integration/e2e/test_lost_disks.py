@@ -120,7 +120,7 @@ def wait_healthy(client: Client) -> list[MasterInfo]:
         seen.extend(info.masters if info is not None else ())
         return info is not None
 
-    wait_until(is_whole, what="three masters that vote")
+    wait_until(is_whole, what="three voters")
     return sorted(seen, key=lambda one: one.role != "leader")
 
 
@@ -157,7 +157,7 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
         three.signal(leader.id, signal.SIGCONT)
         masters = wait_healthy(client)
         assert {one.key: one.value for one in client.kv.list("key")} == written
-        assert blank.member not in {one.member for one in masters}, "it votes under its old uuid"
+        assert blank.member not in {one.member for one in masters}, "the master votes under its old UUID"
         assert {leader.member, behind.member} < {one.member for one in masters}
         if order == "both at once":
             three.kill(blank.id)

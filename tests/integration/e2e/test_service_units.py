@@ -77,5 +77,5 @@ def test_kubernetes_manifest_commands_run_cluster(tmp_path: Path) -> None:
             data = tmp_path / f"{name}-{number}"
             data.mkdir()
             daemons.append(start_pod(tmp_path, name, number, data.name, secret=secret, data=data))
-        wait_until(lambda: all(probe(path, address) for path in probes()), what="a good probe")
+        wait_until(lambda: all(probe(path, address) for path in probes()), what="a successful probe")
         check_runs(tmp_path, files, daemons)

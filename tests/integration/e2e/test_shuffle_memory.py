@@ -56,13 +56,13 @@ def work(count, name, buffer):
 seen, over = [0], threading.Event()
 
 
-def watch():  # Memory of its own, in MiB: pages of mapped files are the page cache's, which gives them back.
+def watch():  # Anonymous memory in MiB. Mapped files belong to the page cache, which can evict them.
     while not over.wait(0.005):
         status = Path("/proc/self/status").read_text()
         seen.append(int(re.search(r"RssAnon:\\s+(\\d+)", status)[1]) >> 10)
 
 
-work(20_000, "warm", 1 << 16)  # What kernels and allocators take once.
+work(20_000, "warm", 1 << 16)  # One-time allocations of kernels and allocators.
 watcher = threading.Thread(target=watch)
 watcher.start()
 while len(seen) < 2:
@@ -92,4 +92,4 @@ def test_peak_memory_is_bounded_by_buffer_size(tmp_path: Path, what: str) -> Non
     """Otherwise a hot key, or a map that emits 100 times its input, could run out of memory."""
     grown, spills = measure(tmp_path, what, count=300_000, buffer=1 << 20)
     assert spills > 3
-    assert grown < 8, f"{grown} MiB above what the same work needs for little data"
+    assert grown < 8, f"peak memory is {grown} MiB above the small-input baseline"

@@ -143,7 +143,7 @@ class Later(Late):
 
 @pytest.mark.parametrize("reduce", [mean, Late, Later])
 @pytest.mark.parametrize("value", [1, 1 << 70])
-def test_reading_values_twice_or_late_is_an_error(reduce: Any, value: int) -> None:
+def test_reading_values_twice_or_after_return_is_an_error(reduce: Any, value: int) -> None:
     """The iterator would be empty, silently producing a mean of 0."""
     job = Job(map=lambda line: [(key, value) for key in "aabbb"], reduce=reduce)
     with pytest.raises(JobrunnerError, match=r"the values of key 'a' were (already consumed|read after).* list"):

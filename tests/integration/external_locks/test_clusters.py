@@ -64,7 +64,9 @@ def waits(handle: JobHandle) -> str:
     return waiting.partition(", ")[2] if waiting.startswith("the lock") else ""
 
 
-def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, lock_service: LockServer, tmp_path: Path) -> None:
+def test_job_and_external_tool_are_mutually_exclusive(
+    cluster: LocalCluster, lock_service: LockServer, tmp_path: Path
+) -> None:
     life = Scenario(cluster, lock_service, tmp_path)
     first = lock_service.want(life.lock)
     wait_until(lambda: first.is_held, what="the other tool's lock")
@@ -79,7 +81,7 @@ def test_job_and_other_tool_exclude_each_other(cluster: LocalCluster, lock_servi
     wait_until(lambda: second.has_requested, what="the other tool")
     assert not second.is_held
     life.go()
-    wait_until(lambda: second.is_held, what="the other tool's turn")
+    wait_until(lambda: second.is_held, what="the other tool to acquire the lock")
     assert handle.status().state == "committed"
     second.release()
     assert not lock_service.names(life.lock)
@@ -98,7 +100,7 @@ def test_job_keeps_lock_across_leader_and_lock_service_crashes(
     assert lock_service.names(life.lock) == names
     cluster.start_missing()
     lock_service.kill()
-    wait_until(lambda: (lock := handle.status().lock) and lock.state == "in doubt", what="the doubt")
+    wait_until(lambda: (lock := handle.status().lock) and lock.state == "in doubt", what="the lock to be in doubt")
     life.go()
     wait_until(lambda: waits(handle) == "which cannot be reached: Connection refused", what="the reason")
     assert [stage.done for stage in handle.status().stages] == [1, handle.status().stages[1].tasks]

@@ -134,7 +134,7 @@ class RayCluster:
         return roles == ["follower"] * (self.masters - 1) + ["leader"] and len(live) >= self.workers
 
     def wait_healthy(self, timeout_s: float = 180.0) -> None:
-        wait_until(self.is_healthy, timeout_s=timeout_s, what="a whole cluster")
+        wait_until(self.is_healthy, timeout_s=timeout_s, what="a healthy cluster")
 
     def is_listed(self, slot: int, pid: int) -> bool:
         """Return whether this process is listed as master `slot`."""

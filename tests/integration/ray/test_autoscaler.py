@@ -25,7 +25,7 @@ def test_ray_autoscaler_adds_nodes_for_queue_and_removes_idle_ones(tmp_path: Pat
         assert ray.nodes() == 2
         run.gate.open("map")
         run.check()
-        wait_until(lambda: ray.nodes() == 0, timeout_s=90, what="the end of idle nodes")
+        wait_until(lambda: ray.nodes() == 0, timeout_s=90, what="removal of the idle nodes")
         assert cluster.live_workers() == []
     finally:
         cluster.down()

@@ -37,7 +37,7 @@ def test_workers_scale_up_with_queue_and_down_when_idle(elastic: RayCluster) -> 
     assert len(elastic.live_workers()) == 2
     run.gate.open("map")
     run.check()
-    wait_until(lambda: not elastic.live_workers(), timeout_s=120, what="the end of idle workers")
+    wait_until(lambda: not elastic.live_workers(), timeout_s=120, what="the idle workers to exit")
     only = ["master-0"]
     wait_until(
         lambda: [one["name"][-8:] for one in elastic.status()["ray"]["actors"]] == only,
@@ -62,7 +62,7 @@ def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, monkeypatch
         places = {"RAY_ADDRESS": "127.0.0.1:1", "TMPDIR": str(temporary), "RAY_AUTH_TOKEN_PATH": str(token)}
         found = command(*words, env=places)  # No Ray is running at that address.
         assert not list(temporary.glob("jobrunner-ray-*"))
-        wait_until(lambda: not _started_with(f"TMPDIR={temporary}"), what="the end of what it started")
+        wait_until(lambda: not _started_with(f"TMPDIR={temporary}"), what="its children to exit")
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
     assert json.loads(found.stdout)["state"] == "committed"

@@ -57,7 +57,7 @@ def test_killed_actors_and_attempts_restart_with_same_identity(cluster: RayClust
         os.kill(actor["actor_pid"], signal.SIGKILL)
     run.gate.open("map")
     run.check()
-    wait_until(gone([actor["pid"] for actor in killed]), what="the end of their daemons")
+    wait_until(gone([actor["pid"] for actor in killed]), what="their daemons to exit")
     cluster.wait_healthy()
     assert cluster.members() == before
 
@@ -94,10 +94,10 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
     actor = cluster.actor(f"master-{follower}")
     node = actor["node"]
     nodes.remove(node)
-    wait_until(gone([actor["actor_pid"], actor["pid"]]), timeout_s=60, what="the end of what ran on the node")
+    wait_until(gone([actor["actor_pid"], actor["pid"]]), timeout_s=60, what="the node's processes to exit")
     survivor = cluster.start_by_hand(node, follower)  # Simulate a master that survived its node.
     try:
-        wait_until(lambda: cluster.is_member(follower, survivor), timeout_s=60, what="the survivor in its place")
+        wait_until(lambda: cluster.is_member(follower, survivor), timeout_s=60, what="the survivor to be listed")
         nodes.add()
         survivor.wait(120)  # It exits on learning that it was replaced.
         cluster.wait_healthy()
@@ -118,7 +118,7 @@ def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: No
                   if "-master-" in one["name"] and one["node"] == node)  # fmt: skip
     cluster.run("masters", "transfer", master)
     nodes.drain(node, seconds=150)  # Ray kills it at this deadline, long after the steps below finish.
-    wait_until(lambda: cluster.info().leader not in (int(master), None), timeout_s=30, what="a leader that stays")
+    wait_until(lambda: cluster.info().leader not in (int(master), None), timeout_s=30, what="a stable leader")
     assert node in cluster.status()["ray"]["draining_nodes"]
     run.wait_at("map", 3)  # The interrupted attempt restarts on another worker while the node is still alive.
     assert cluster.actor("worker-0")["node"] != node
@@ -134,7 +134,7 @@ def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes)
     actors = cluster.status()["ray"]["actors"]
     worker = next(one for one in actors if one["name"].endswith("worker-1"))
     ask_ray(nodes.address, f"ray.kill(ray.get_actor({worker['name']!r}, namespace={cluster.home.name!r}))")
-    wait_until(gone([worker["pid"]]), what="the end of a worker")
+    wait_until(gone([worker["pid"]]), what="a worker to exit")
     cluster.up()  # Starts any missing daemons.
     assert cluster.is_healthy()
     members, jobs = cluster.members(), cluster.run("jobs").stdout
@@ -142,7 +142,7 @@ def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes)
     info = cluster.info()
     pids += [one.pid for one in [*info.masters, *info.workers] if one.pid]
     cluster.down()
-    wait_until(gone(pids), what="the end of all processes")
+    wait_until(gone(pids), what="all processes to exit")
     left = ask_ray(
         nodes.address,
         "import ray.util as u; print([a for a in u.list_named_actors(all_namespaces=True)], "

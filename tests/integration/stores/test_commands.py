@@ -134,7 +134,7 @@ def test_next_run_deletes_staged_files_of_killed_run(
             wait_until(flag.exists, what="the second map")
         finally:
             run.kill()
-    wait_until(killed_runs, what="the end of the run's processes")
+    wait_until(killed_runs, what="the run's processes to exit")
     assert store.uploads(path) and files(store, path)
 
     said = shell.run(*words)

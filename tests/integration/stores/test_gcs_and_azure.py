@@ -86,9 +86,9 @@ def test_stale_publisher_changes_nothing(torn: Testbed) -> None:
         status = handle.ended(240, cleanup=True)
         torn.check(status)
         torn.cluster.resume([slot])
-        wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
+        wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
         torn.cluster.resume(stopped)
-        wait_until(lambda: not process_state(slot), what="the end of the zombie")
+        wait_until(lambda: not process_state(slot), what="the zombie to exit")
     torn.check(status)
 
 

@@ -98,6 +98,6 @@ def test_globs_find_no_unfinished_or_replaced_part(
                 os.kill(pid, signal.SIGCONT)
         cluster.client.job(submitted).wait(120)
         # The job finishes before its cleanup, and Polars fails if a directory is deleted while being listed.
-        wait_until(lambda: not list(tmp_path.glob("lake/.day=2.*")), what="the clean-up")
+        wait_until(lambda: not list(tmp_path.glob("lake/.day=2.*")), what="cleanup")
         assert seen == dict.fromkeys(BEFORE, before) | dict.fromkeys(AFTER, after)
         assert read() == after and list(open_output(f"{lake}/day=2")) == [(key, 1)]

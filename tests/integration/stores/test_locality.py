@@ -36,7 +36,7 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def cluster(disk: Path) -> Iterator[LocalCluster]:
     hosts = ["hostname d0", f"hostname d1 && mount -t tmpfs none {disk}"]
     if not shutil.which("unshare") or subprocess.run([*UNSHARE, hosts[1]], check=False).returncode:
-        pytest.skip("this system gives processes no namespaces")
+        pytest.skip("namespaces are not available")
     with LocalCluster(masters=1, workers=2, slots=2) as cluster, ExitStack() as stack:
         for worker, host in zip(cluster.workers, hosts, strict=True):
             cluster.kill_worker(worker.id)

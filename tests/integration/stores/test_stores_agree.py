@@ -69,7 +69,7 @@ def test_create_is_exclusive_and_readable(store: ObjectStore, path: str) -> None
 def test_replace_and_delete_are_conditional_on_version(store: ObjectStore, path: str) -> None:
     """A delayed delete or replace must find a different version and have no effect."""
     if isinstance(store, GenericStore) and store.kind == "manifest":
-        pytest.skip("not promised there")
+        pytest.skip("this store does not provide the guarantee")
     store.create(path, b"one")
     version = store.read(path)[1]
     assert store.replace(path, b"two", version) and not store.replace(path, b"three", version)
@@ -128,7 +128,7 @@ def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str) -> Non
 def test_probe_detects_capabilities_and_cleans_up(store: ObjectStore, path: str) -> None:
     """The result determines the guarantees reported to the user before the job starts."""
     if isinstance(store, ManifestStore):
-        pytest.skip("what is probed is the store below it")
+        pytest.skip("the probe applies to the underlying store")
     promises = probe(store, f"{path}/probe")
     assert promises.kind == store.kind and promises.create
     assert promises.swap or isinstance(store, GenericStore)

@@ -81,11 +81,11 @@ def test_stale_worker_changes_nothing(torn: Testbed, point: str) -> None:
             assert torn.faults.wait_paused("commit.setup.after") == slot
         else:
             torn.cluster.resume([slot])
-            wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the end of the zombie's step")
+            wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
         torn.cluster.resume(stopped)
-        wait_until(lambda: not process_state(slot), what="the end of the zombie")
+        wait_until(lambda: not process_state(slot), what="the zombie to exit")
         # The stale setup has recreated the staging files; its agent then learns that the job has finished.
-        wait_until(lambda: is_alone(torn.store, path), what="the end of what it made too late")
+        wait_until(lambda: is_alone(torn.store, path), what="deletion of its stale files")
     torn.check(status)
 
 

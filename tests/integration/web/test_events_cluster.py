@@ -43,7 +43,7 @@ def until(stream: Iterator[Event], job: str, state: str) -> str:
         changed = data.get("jobs", []) if kind == "jobs" else [data] if kind == "job" else []
         if any((one["id"], one["state"]) == (job, state) for one in changed):
             return id
-    raise AssertionError("the stream has ended")
+    raise AssertionError("the stream ended unexpectedly")
 
 
 def test_event_stream_resumes_on_another_master(cluster: WebCluster) -> None:

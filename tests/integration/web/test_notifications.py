@@ -56,7 +56,7 @@ def test_notifications_report_inputs_outputs_and_failure_cause(tmp_path: Path) -
         kinds = ("webhook", "openlineage", "otlp")
         with LocalCluster(masters=1, workers=1, settings=settings(receiver, tmp_path, *kinds)) as cluster:
             good, bad = run(cluster, tmp_path, "good", "a\nb\n"), run(cluster, tmp_path, "bad", "a\nBAD\n")
-            wait_until(lambda: len(receiver.got) == 8, what="the last notice")
+            wait_until(lambda: len(receiver.got) == 8, what="the last notification")
     check_webhooks(receiver, good, bad)
     check_lineage(receiver, good, bad, tmp_path)
     check_traces(receiver, good, bad, tmp_path)
@@ -167,10 +167,10 @@ def test_notification_is_delivered_across_leader_change(tmp_path: Path) -> None:
     ) as cluster:  # fmt: skip
         (points / "master.notice.taken").write_text("kill")
         first = run(cluster, tmp_path, "first", "a\n")
-        wait_until(lambda: len(receiver.got) == 2, what="the notice of the next leader")
+        wait_until(lambda: len(receiver.got) == 2, what="the next leader's notification")
         cluster.client.transfer()
         second = run(cluster, tmp_path, "second", "a\n")
-        wait_until(lambda: receiver.got[-1].headers["webhook-id"] == f"{second}-committed", what="the second job's")
+        wait_until(lambda: receiver.got[-1].headers["webhook-id"] == f"{second}-committed", what="its notification")
     ids = [one.headers["webhook-id"] for one in receiver.got]
     assert ids == [f"{first}-committed"] * 2 + [f"{second}-committed"]
 

@@ -266,7 +266,7 @@ class SimClient(Actor):
         if job.id in self.world.control.forgotten:
             self.cleaned_up.add(job.id)
             return
-        raise AssertionError(f"{job.id} was acknowledged, and now: {error}")
+        raise AssertionError(f"{job.id} was acknowledged, but then raised {error}")
 
     def _learned(self, job: SimJob, answer: msgspec.Struct) -> None:
         assert isinstance(answer, JobStatus)

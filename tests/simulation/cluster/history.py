@@ -155,12 +155,12 @@ class ControlHistory:
     def applied(self, master: Master, index: int, entry: CommandEntry, result: object, *, newest: bool) -> None:
         text = f"{type(result).__name__} {result}"
         if self._results.setdefault(index, text) != text:
-            raise Broken(f"{master.name} answers entry {index} with {text}, another with {self._results[index]}")
+            raise Broken(f"{master.name}: result diverged at entry {index}: {text}, expected {self._results[index]}")
         state = master.state
         if index % COMPARE_EVERY == 0 and self.comparing:
             data = state_bytes(state)
             if self._states.setdefault(index, data) != data:
-                raise Broken(f"{master.name} has another state after entry {index} ({entry.command}) than the first")
+                raise Broken(f"{master.name}: state diverged after entry {index} ({entry.command})")
         if newest:
             self.newest_index = index
             self._world.note(f"{index}: {type(entry.command).__name__} -> {text[:200]}")
@@ -172,7 +172,7 @@ class ControlHistory:
     def encoded(self, master: Master, index: int, data: bytes) -> None:
         """Check that a snapshot is identical on every master and contains the entire state."""
         if self._encoded.setdefault(index, data) != data and self.comparing:
-            raise Broken(f"{master.name} writes another snapshot after entry {index} than another did")
+            raise Broken(f"{master.name}: snapshot diverged after entry {index}")
         restored = state_bytes(decode_state(data))
         if restored != state_bytes(master.state):
             raise Broken(f"{master.name}: its snapshot after entry {index} does not restore its state")
@@ -182,7 +182,7 @@ class ControlHistory:
         known = set(master.state.jobs) | {id for id, state in self.newest.items() if is_cleaned_up(state)}
         lost = sorted(self._acknowledged - known)
         if lost:
-            raise Broken(f"{master.name} leads without {lost}, which were acknowledged to clients")
+            raise Broken(f"{master.name} is leader but lacks the acknowledged jobs {lost}")
         self._world.mark("new leader")
         if any(job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) for job in master.state.jobs.values()):
             self._world.mark("leader changed during a commit")
@@ -192,7 +192,7 @@ class ControlHistory:
     def silent(self, master: str, who: str, heard_us: int, ttl_ms: int) -> None:
         """Check a leader's decision to expire a session."""
         if heard_us < ttl_ms * 1000:
-            raise Broken(f"{master} gives up {who} after {heard_us} us of listening, the lease is {ttl_ms} ms")
+            raise Broken(f"{master} expired {who} after {heard_us} us of uptime, but the lease is {ttl_ms} ms")
 
     # --- latest state ------------------------------------------------------------------------------------------------
 
@@ -225,12 +225,12 @@ class ControlHistory:
                 self.newest[id] = job.phase
         for id in [id for id in self.newest if id not in state.jobs and id not in self.forgotten]:
             if not is_cleaned_up(self.newest[id]):
-                raise Broken(f"{id}, {self.newest[id]}, is no longer known after {after}")
+                raise Broken(f"{id} ({self.newest[id]}) disappeared after {after}")
             self.forgotten.add(id)
             self._world.mark("job forgotten")
         again = sorted(self.forgotten & set(state.jobs))
         if again:
-            raise Broken(f"{again} were forgotten, and begin again after {after}")
+            raise Broken(f"evicted jobs {again} restarted after {after}")
 
     def _check_tokens(self, state: MasterState) -> None:
         """Check that tokens are unique and strictly increasing."""
@@ -239,25 +239,25 @@ class ControlHistory:
         for token, each in running:
             known = self._issued.get(token, (each.attempt, each.session))
             if known != (each.attempt, each.session):
-                raise Broken(f"token {token} is {each.attempt}'s, and was {known[0]}'s")
+                raise Broken(f"token {token} was issued to both {known[0]} and {each.attempt}")
         for token, each in fresh:
             if token <= self._token_peak:
                 raise Broken(f"{each.attempt} has token {token}, which is not above {self._token_peak}")
             self._issued[token] = (each.attempt, each.session)
         self._token_peak = max([self._token_peak, *(token for token, _ in fresh)])
         if state.locks.last_token < self._token_peak:
-            raise Broken(f"the token counter fell to {state.locks.last_token}")
+            raise Broken(f"the token counter regressed to {state.locks.last_token}")
 
     def _check_rewritten(self, state: MasterState, job: JobRecord) -> None:
         """Check that winners are removed only after all are sealed, and only if their schema is not the merged one."""
         won = [task for task in self._winners if task.job == job.submit.job]
         gone = [task for task in won if task.partition not in state.locks.winners.get((task.job, task.stage), {})]
         if gone and len(won) != sum(table.spec.tasks for table in job.final_stages()):
-            raise Broken(f"{gone} lost their winners, and {len(won)} partitions had one")
+            raise Broken(f"{gone} lost their winners; {len(won)} partitions previously had one")
         for task in gone:
             schema = job.schema_of(job.stages[task.stage])
             if self._schemas.pop(task) in ("", schema):
-                raise Broken(f"{task} lost its winner, whose table had the schema {schema} of all")
+                raise Broken(f"{task} lost its winner, although its table had the unified schema {schema}")
             self._rewritten.add(self._winners.pop(task))
             self._world.mark("table rewritten")
 
@@ -277,12 +277,12 @@ class ControlHistory:
                 if claim.token in self._refused and not job.cleaned_up:
                     raise Broken(f"{task}: token {claim.token} won after its worker was told to delete its files")
                 if claim.input_digest != _recorded_input(job, table, partition):
-                    raise Broken(f"{task} is made of output that no longer counts")
+                    raise Broken(f"{task} was computed from stale output")
         self._check_chain(job)
         sealed = sum(1 for task in self._winners if task.job == job.submit.job)
         counted = sum(len(state.locks.winners.get((job.submit.job, t.spec.name), {})) for t in job.final_stages())
         if sealed != counted:
-            raise Broken(f"{job.submit.job}: {sealed} partitions had a winner, {counted} have one")
+            raise Broken(f"{job.submit.job}: {sealed} partitions had a winner, but only {counted} remain")
 
     def _check_chain(self, job: JobRecord) -> None:
         """Check that each step's recorded output derives from the recorded output of the preceding steps."""
@@ -295,47 +295,47 @@ class ControlHistory:
                 read = _recorded_input(job, table, partition)
                 wanted = self._world.job(job.submit.job).made(table.spec.name, partition, read)
                 if table.digest[partition] != wanted:
-                    raise Broken(
-                        f"{job.submit.job}/{table.spec.name}/{partition} is made of output that no longer counts"
-                    )
+                    raise Broken(f"{job.submit.job}/{table.spec.name}/{partition} was computed from stale output")
 
     def _check_charges(self, job: JobRecord) -> None:
         for table in job.stages.values():
             for partition, faults in table.faults.items():
                 task = TaskId(job.submit.job, table.spec.name, partition)
                 if faults > len(self._charges.get(task, ())):
-                    raise Broken(f"{task}: {faults} faults are charged, {len(self._charges.get(task, ()))} happened")
+                    raise Broken(
+                        f"{task}: {faults} faults are charged, but {len(self._charges.get(task, ()))} occurred"
+                    )
 
     def _check_step(self, state: MasterState, job: JobRecord) -> None:
         """Check a transition of a job's commit phase."""
         id, published = job.submit.job, self._world.outputs.published
         if job.phase in _COMMITTED:
             if id not in published:
-                raise Broken(f"{id} is {job.phase}, and nothing is published")
+                raise Broken(f"{id} is {job.phase}, but nothing is published")
             submitted = self._world.job(id)
             won = ((submitted.output_partition(task), token) for task, token in self._winners.items() if task.job == id)
             parts = tuple(sorted(won))
             if submitted.graph:
                 self._world.mark(f"graph committed: {submitted.graph}")
             if published[id] != parts:
-                raise Broken(f"{id}: published {published[id]}, won {parts}")
+                raise Broken(f"{id}: published {published[id]}, but the winners are {parts}")
             if job.counters.get("parts") != len(parts):
-                raise Broken(f"{id}: {len(parts)} winners, counted {job.counters}")
+                raise Broken(f"{id}: {len(parts)} winners, but the counters are {job.counters}")
             if job.exclusions.denied:
                 self._world.mark("job committed without a worker that lacks a path")
             if job.exclusions.unreachable:
                 self._world.mark("job committed without an unreachable worker")
         if job.phase in _NOT_COMMITTED:
             if id in published:
-                raise Broken(f"{id} is {job.phase}, and its output is published")
+                raise Broken(f"{id} is {job.phase}, but its output is published")
             if not job.cleaned_up:
                 self._world.outputs.check_failed(id)
             if job.phase is JobPhase.FAILED:
                 self._check_failure(state, job)
             if job.phase is JobPhase.KILLED and (job.error is None or job.error.kind != "killed"):
-                raise Broken(f"{id} is killed, and its error is {job.error}")
+                raise Broken(f"{id} is killed, but its error is {job.error}")
         if job.ended and job.state != self._ends.setdefault(id, job.state):
-            raise Broken(f"{id} ended {self._ends[id]}, and now is {job.state}")
+            raise Broken(f"{id} ended as {self._ends[id]}, but is now {job.state}")
 
     def _check_failure(self, state: MasterState, job: JobRecord) -> None:
         """Check that a job fails only because of injected faults."""
@@ -357,7 +357,7 @@ class ControlHistory:
         worst = max((len(tokens) for task, tokens in self._charges.items() if task.job == id), default=0)
         charged = kind in set(CHARGED) and (id in self._hopeless or worst >= job.submit.failures_max)
         if not allowed.get(kind, charged):
-            raise Broken(f"{id} failed with {job.error}, and nothing of the kind had happened")
+            raise Broken(f"{id} failed with {job.error}, but no such fault was injected")
 
     def _mark(self, state: MasterState) -> None:
         """Record rare events, for coverage assertions."""
@@ -397,14 +397,14 @@ class ControlHistory:
         if verdict is Verdict.LOST:
             self._world.mark("stale input refused" if winner is None else "second result refused")
         if verdict is Verdict.WON and winner != report.token:
-            raise Broken(f"{report.attempt} (token {report.token}) is told it won, but {winner} did")
+            raise Broken(f"{report.attempt} (token {report.token}) got a winning verdict, but {winner} won")
         cleaned_up = self.newest.get(report.attempt.job) in (
             JobPhase.COMMITTED_CLEAN,
             JobPhase.FAILED_CLEAN,
             JobPhase.KILLED_CLEAN,
         )
         if verdict is not Verdict.WON and winner == report.token and not cleaned_up:
-            raise Broken(f"{report.attempt} (token {report.token}) won, and is told {verdict}")
+            raise Broken(f"{report.attempt} (token {report.token}) won, but got the verdict {verdict}")
 
     def injected(self, attempt: AttemptId, token: int, cause: EndCause) -> None:
         """Record an injected failure that counts against the task."""
@@ -431,7 +431,7 @@ class ControlHistory:
         if status.state in (JobState.COMMITTED, JobState.FAILED, JobState.KILLED):
             ended = self._ends.get(status.id)
             if ended != status.state:
-                raise Broken(f"a client is told that {status.id} is {status.state}, it ended {ended}")
+                raise Broken(f"a client saw {status.id} as {status.state}, but it ended as {ended}")
         elif status.id in self._ends and status.cleaned_up:
             raise Broken(f"{status.id} is shown as {status.state} and cleaned up")
         self._world.mark(f"job {status.state}")

@@ -166,7 +166,7 @@ class DiskOutputs(Outputs):
         newest = self._at.get(path)
         if newest is not None and self._job_at(path) != newest:
             if newest not in _jobs_below(self._shared.root):
-                raise Broken(f"the output of {newest} at {path} is gone, and {id} has not replaced it")
+                raise Broken(f"the output of {newest} at {path} is gone, but {id} has not replaced it")
             self._mark("output moved aside")
 
     def _job_at(self, path: str) -> JobId | None:
@@ -214,7 +214,7 @@ class DiskOutputs(Outputs):
     def check_failed(self, job: JobId) -> None:
         path = self._world.job(job).output
         if self._job_at(path) != self._at.get(path):
-            raise Broken(f"{job} has ended unpublished, and the output of {self._at[path]} is not back at {path}")
+            raise Broken(f"{job} ended unpublished, but the output of {self._at[path]} was not restored at {path}")
 
     def check_end(self) -> None:
         for path, job in self._at.items():

@@ -92,15 +92,15 @@ class LockHistory:
         if key in self._outcomes:
             self._world.mark("request repeated")
             if self._outcomes[key] != text:
-                raise Broken(f"request {key} came to {self._outcomes[key]}, and repeated to {text}")
+                raise Broken(f"request {key} returned {self._outcomes[key]}, but its retry returned {text}")
             if _outline(state.service) != self._before.service or state.locks.last_token != self._before.last_token:
-                raise Broken(f"request {key} was repeated, and applied again: {command}")
+                raise Broken(f"request {key} was applied again on retry: {command}")
         self._outcomes[key] = text
 
     def _began(self, command: BeginClient, result: object) -> None:
         known = self._sessions.setdefault(command.key, result)  # type: ignore[arg-type]
         if known != result and known not in self._ended:
-            raise Broken(f"the session of {command.key} was {known}, and is {result}")
+            raise Broken(f"the session of {command.key} changed from {known} to {result}")
         self._sessions[command.key] = result  # type: ignore[assignment]
 
     def _close(self, client: ClientId) -> None:
@@ -129,7 +129,7 @@ class LockHistory:
                         f"lock {name} is granted {until_us - self._world.now_us} us before its delay has expired"
                     )
         if any(token <= self._peak for token in fresh) or len(set(fresh)) != len(fresh):
-            raise Broken(f"locks are granted under tokens {fresh}, {self._peak} was granted before")
+            raise Broken(f"locks were granted with tokens {fresh}, but {self._peak} was already issued")
         self._peak = max([self._peak, *fresh])
 
     def _note_changes(self, service: LockService) -> None:
@@ -137,7 +137,7 @@ class LockHistory:
         if keys.revision == self.revision:
             return
         if keys.revision != self.revision + 1:
-            raise Broken(f"one entry changes keys from revision {self.revision} to {keys.revision}")
+            raise Broken(f"one entry advanced the revision from {self.revision} to {keys.revision}")
         self.revision = keys.revision
         kept = [change for change in keys.history if change.revision == self.revision]
         self._changes += kept
@@ -146,21 +146,21 @@ class LockHistory:
     def answered(self, client: ClientId, sequence: int, outcome: AnyOutcome) -> None:
         known = self._outcomes.get((client, sequence))
         if known is None or reword(known) != repr(outcome):
-            raise Broken(f"client {client} is told {outcome} about request {sequence}, the log says {known}")
+            raise Broken(f"client {client} received {outcome} for request {sequence}, but the log has {known}")
 
     def read(self, who: str, floor: int, answer: Keys) -> None:
         """Check a read. `floor` is the latest revision at the time of the request."""
         if answer.revision < floor:
-            raise Broken(f"{who} reads revision {answer.revision}, and asked when {floor} was there")
+            raise Broken(f"{who} reads revision {answer.revision}, but {floor} existed before the request")
         if answer.items != self._items[answer.revision]:
-            raise Broken(f"{who} reads at revision {answer.revision} what never was: {answer.items}")
+            raise Broken(f"{who} read items that never existed at revision {answer.revision}: {answer.items}")
         self._world.mark("linearizable read")
 
     def watched(self, who: str, revision: int, answer: KeyChanges) -> None:
         """Check that a watch returns each change in [revision, answer.next) exactly once."""
         there = [one for one in self._changes if max(1, revision) <= one.revision < answer.next]
         if answer.changes != there:
-            raise Broken(f"{who} watches {revision} to {answer.next} and sees {answer.changes}, there were {there}")
+            raise Broken(f"{who} watched revisions {revision} to {answer.next}: got {answer.changes}, expected {there}")
         if there:
             self._world.mark("changes watched")
 
@@ -193,7 +193,7 @@ class LockHistory:
 
     def notified_of_expiry(self, token: Token) -> None:
         if token not in self._forced:
-            raise Broken(f"a program is told that token {token} is gone, and nobody took it")
+            raise Broken(f"a client was notified that token {token} is lost, but it was not revoked")
 
 
 def _outline(service: LockService) -> str:

@@ -262,17 +262,19 @@ LOCK_MUTANTS = {
         Mutant(snapshot_without_responses, profile=MASTERS, first=3),
         Mutant(snapshot_without_sessions, profile=MASTERS, first=3),
         Mutant(token_counter_falls_on_restore, profile=MASTERS, first=3),
-        Mutant(request_applied_twice, "applied again|and repeated to", MASTERS, first=2),
+        Mutant(request_applied_twice, "applied again|its retry returned", MASTERS, first=2),
         Mutant(dead_client_stays_queued, profile=CROWD),
         Mutant(wait_queue_is_lifo, "were served, but the wait queue was", CROWD),
-        Mutant(eviction_by_local_clock, "answers entry|another state|masters differ", MASTERS),
-        Mutant(new_leader_gives_clients_no_full_lease, "of listening, the lease is", MASTERS),
+        Mutant(eviction_by_local_clock, "result diverged|state diverged|masters differ", MASTERS),
+        Mutant(new_leader_gives_clients_no_full_lease, "of uptime, but the lease is", MASTERS),
         Mutant(writer_beside_readers, profile=USERS, first=2),
         Mutant(grant_keeps_its_old_token, "token", MASTERS, first=9),
         Mutant(read_without_barrier, "reads revision", READERS),
         Mutant(keepalive_without_quorum, "both hold|after", DEPOSED),
         Mutant(lease_measured_from_response, "both hold|after", SLOW, first=7),
-        Mutant(snapshot_reverses_wait_queue, "another state|another snapshot|were served|answers", LINE, first=4),
+        Mutant(
+            snapshot_reverses_wait_queue, "state diverged|snapshot diverged|were served|result diverged", LINE, first=4
+        ),
         Mutant(lock_delay_skipped, "before its delay has expired", USERS, first=2),
     )
 }

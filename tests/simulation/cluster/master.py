@@ -1,7 +1,7 @@
 """A simulated master: a Raft node with the real state machine, controller and request handlers, but no I/O.
 
 It mirrors `master/service/server.py`. The real handler coroutines are stepped manually, so that they receive a
-proposal's result in a later turn, or `Unknown` if leadership is lost first. All time is simulated.
+proposal's result in a later step, or `Unknown` if leadership is lost first. All time is simulated.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class Outputs:
         if job not in self.published and job in self._aside:
             path, old = self._aside.pop(job)
             if path in self._at:
-                raise Broken(f"{job} puts {old} back to {path}, where {self._at[path]} is")
+                raise Broken(f"{job} restored {old} to {path}, which holds {self._at[path]}")
             self._at[path] = old
             self._mark("replaced output restored")
         return "published" if job in self.published else "withdrawn"
@@ -102,10 +102,10 @@ class Outputs:
     def check_failed(self, job: JobId) -> None:
         """Check a job that ended without publishing."""
         if job in self._aside:
-            raise Broken(f"{job} has ended unpublished, and the old output is not back")
+            raise Broken(f"{job} ended unpublished, but the old output was not restored")
 
     def check_end(self) -> None:
         """Check that cleanup is complete, and that old output was moved aside only if it was replaced."""
         for job, (path, old) in self._aside.items():
             if job not in self.published:
-                raise Broken(f"{job} was not published, and the output of {old} at {path} is gone")
+                raise Broken(f"{job} was not published, but the output of {old} at {path} is gone")

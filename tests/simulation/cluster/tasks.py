@@ -44,7 +44,7 @@ class Run:
 
     def __init__(self, worker: SimWorker, slot: Slot, start: Start, responses: list[msgspec.Struct | None]) -> None:
         self._worker, self._slot, self._start, self._answers = worker, slot, start, responses
-        self._digests: list[int] = []  # Of the edges that it has read.
+        self._digests: list[int] = []  # Covers the edges read so far.
         self._world = worker.world
         self._life = worker.life
         self.token = start.token

@@ -88,7 +88,7 @@ class TeamDay:
     def run(self) -> Counter[str]:
         """Simulate the day until all jobs end. Return event counts."""
         while self._submitted < self._jobs or any(not job.ended for job in self.state.jobs.values()):
-            assert self.now < 100 * HOUR_S, f"still not ended: {[id for id, job in self.state.active.items()][:10]}"
+            assert self.now < 100 * HOUR_S, f"unfinished jobs: {[id for id, job in self.state.active.items()][:10]}"
             self.now, _, event = heappop(self._events)
             event()
         assert self.state.ended_counts == {JobState.COMMITTED: self._jobs}
@@ -266,7 +266,7 @@ class TeamDay:
         wants: set[object] = set()
         for job in state.active.values():
             submit = job.submit
-            assert job.ended or waiting_for(state, job), f"{submit.job} waits for nothing"
+            assert job.ended or waiting_for(state, job), f"{submit.job} has no wait reason"
             capped = submit.slots_max and counts.jobs.get(submit.job, 0) >= submit.slots_max
             most = max(1, int(RULES.of(submit.queue).share_max * slots))
             if job.stages and job.state == JobState.RUNNING and job.open_stages() and not capped:
@@ -276,7 +276,7 @@ class TeamDay:
         self._wants_since = {key: self._wants_since.get(key, self.now) for key in wants}
         patient = [key for key, since in self._wants_since.items() if self.now - since > TASK_S_MAX + 60]
         if any(isinstance(key, tuple) for key in patient):
-            assert free <= SLACK, f"{free} slots are free, and {patient} want some"
+            assert free <= SLACK, f"{free} slots are free while {patient} are waiting"
         short: dict[object, str] = {}
         for key in patient:
             self.marks["share checked"] += 1
@@ -290,7 +290,7 @@ class TeamDay:
                 if counts.users.get(key, 0) < due - SLACK:
                     short[key] = f"{key}: {counts.users}, due {due}"
         lasting = [text for key, text in short.items() if key in self._short]  # Ignore transient deficits.
-        assert not lasting, f"short of slots for 30 s: {lasting}"
+        assert not lasting, f"below their share for 30 s: {lasting}"
         self._short = short
 
 

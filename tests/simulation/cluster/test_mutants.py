@@ -59,4 +59,4 @@ def test_corrupted_master_is_detected_and_stops() -> None:
     assert list(world.stopped) == [MemberId("m2")]
     world.nodes["m2"].start()
     world.run(100_000)
-    assert not world.nodes["m2"].running, "it stops again when it reads why"
+    assert not world.nodes["m2"].running, "a diverged master must stop again after a restart"

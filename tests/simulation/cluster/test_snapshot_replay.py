@@ -47,11 +47,11 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
         assert data == encode_state(state), f"cached bytes of cleaned-up jobs are stale at {point}"
         restored = decode_state(data)
         check_state(restored)
-        assert encode_state(restored) == data, f"not the same bytes at {point}"
-        assert state_bytes(restored) == state_bytes(state), f"not the same state at {point}"
-        assert replay(restored, entries[point:]) == results[point:], f"other results after {point}"
-        assert encode_state(restored) == final, f"another state at the end, restored at {point}"
-        assert encode_state(state) == data, f"what was restored shares something with the original at {point}"
+        assert encode_state(restored) == data, f"snapshot bytes differ at {point}"
+        assert state_bytes(restored) == state_bytes(state), f"the restored state differs at {point}"
+        assert replay(restored, entries[point:]) == results[point:], f"results differ after {point}"
+        assert encode_state(restored) == final, f"the final state differs after a restore at {point}"
+        assert encode_state(state) == data, f"the restored state shares objects with the original at {point}"
 
 
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))

@@ -383,9 +383,11 @@ class SimWorker(Actor):
         slot.width = start.size.slots if start.kind in core.USER_KINDS else 0
         others = [one for one in self.slots.values() if one is not slot and one.alive]
         assert len(gpus) >= start.size.gpus, f"{self.name}: {start.attempt} got {gpus}"
-        assert not {gpu for one in others for gpu in one.gpus}.intersection(gpus), f"{self.name}: {gpus} given twice"
+        assert not {gpu for one in others for gpu in one.gpus}.intersection(gpus), (
+            f"{self.name}: GPUs {gpus} are assigned twice"
+        )
         busy = [one for one in others if one.run is not None and not one.killed]
-        assert slot.width + sum(one.width for one in busy) <= self.slots_max, f"{self.name} runs more than it has"
+        assert slot.width + sum(one.width for one in busy) <= self.slots_max, f"{self.name} is oversubscribed"
         if slot.width > 1:
             self.world.mark("attempt of several slots")
         if gpus:

@@ -388,7 +388,7 @@ class ControlWorld(RaftWorld):
         self.note("faults end")
         start_us = self.now_us
         if not self._run_until(bound_us, lambda: not self._unfinished()):
-            raise Broken(f"{bound_us // MS} ms without faults, and still: {'; '.join(self._unfinished())}")
+            raise Broken(f"{bound_us // MS} ms without faults, still unfinished: {'; '.join(self._unfinished())}")
         self.note(f"everything is cleaned up after {(self.now_us - start_us) // MS} ms")
         self.history.check_logs([node.engine for node in self.healthy()])
 

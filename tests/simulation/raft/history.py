@@ -94,7 +94,9 @@ class History:
             one for one in possible if (one[0][first - 1 :], *one[1:]) == found and engine.log.last_index == len(one[0])
         ]
         if not real:
-            raise Broken(f"{engine.member} had synced term, vote {synced[1:]}, {len(synced[0])}, found {found[1:]}")
+            raise Broken(
+                f"{engine.member} synced term, vote {synced[1:]}, {len(synced[0])} entries; recovered {found[1:]}"
+            )
         seen.synced, seen.synced_term, seen.synced_vote = list(real[0][0]), real[0][1], real[0][2]
         self.orders[engine.member].started(engine)
         self.check(engine)
@@ -111,7 +113,9 @@ class History:
         for entry in save.entries:
             known = self.written.setdefault((entry.index, entry.term), (entry, term_before))
             if known != (entry, term_before):
-                raise Broken(f"{member} writes {entry} after one of term {term_before}, another {known[0]}, {known[1]}")
+                raise Broken(
+                    f"{member} writes {entry} after one of term {term_before}, another log has {known[0]}, {known[1]}"
+                )
             term_before = entry.term
 
     def saved(self, member: MemberId, save: Save) -> None:
@@ -132,7 +136,9 @@ class History:
         seen = self.observed[member]
         assert save.snapshot is not None
         if save.snapshot.index > len(self.committed):
-            raise Broken(f"{member} installs a snapshot of {save.snapshot.index}, {len(self.committed)} are committed")
+            raise Broken(
+                f"{member} installs a snapshot at {save.snapshot.index}, but the commit index is {len(self.committed)}"
+            )
         if self.committed[save.snapshot.index - 1].term != save.snapshot.term:
             raise Broken(f"{member} installs a snapshot of another log")
         seen.installing = seen.saving = None
@@ -143,7 +149,7 @@ class History:
         """Check that all state machines agree at `index`, whether they applied it or restored it."""
         self.orders[member].check_keys(index, keys)
         if self.chains.setdefault(index, chain) != chain:
-            raise Broken(f"two machines differ after entry {index}")
+            raise Broken(f"two state machines differ after entry {index}")
 
     def voted(self, member: MemberId, candidate: MemberId, term: int) -> None:
         """Record that a granted vote was sent."""
@@ -170,7 +176,7 @@ class History:
         found = [decode_configuration(entry) for entry in tail if entry.kind == EntryKind.CONFIG]
         newest = found[-1] if found else self._configuration_at(engine.commit_index)
         if engine.membership.configuration != newest:
-            raise Broken(f"{engine.member} uses {engine.membership}, its log says {newest}")
+            raise Broken(f"{engine.member} uses {engine.membership}, but its log says {newest}")
 
     def _configuration_at(self, index: int) -> Configuration:
         return next(group for first, group in reversed(self.configurations) if first <= index)
@@ -179,7 +185,7 @@ class History:
         """Check that a snapshot holds the configuration as of its index, not a later one."""
         said, was = snapshot.membership.configuration, self._configuration_at(snapshot.index)
         if said != was:
-            raise Broken(f"{member} writes a snapshot of {snapshot.index} with members {said}: they were {was}")
+            raise Broken(f"{member} writes a snapshot at {snapshot.index} with members {said}, expected {was}")
 
     def _check_candidate(self, engine: Engine) -> None:
         """Check that a candidate's log is unchanged during the election, and that it is or has just been a voter."""
@@ -187,7 +193,7 @@ class History:
             raise Broken(f"{engine.member} campaigns while it installs a snapshot")
         newest = engine.membership
         if engine.member not in {*newest.voters, *engine.log.memberships.at(newest.index - 1).voters}:
-            raise Broken(f"{engine.member} campaigns, but is no voter of {newest}")
+            raise Broken(f"{engine.member} campaigns, but is not a voter in {newest}")
 
     def _check_leader(self, engine: Engine) -> None:
         """Check election safety, and leader completeness when a leader is first seen.
@@ -208,16 +214,18 @@ class History:
     def _check_committed(self, engine: Engine, first: int) -> None:
         """Check state machine safety, and that committed entries are durable on a majority."""
         if engine.log.first_index - 1 > len(self.committed):
-            raise Broken(f"{engine.member} holds a snapshot of {engine.log.first_index - 1}, which nobody committed")
+            raise Broken(f"{engine.member} holds a snapshot at the uncommitted index {engine.log.first_index - 1}")
         for entry in entries_of(engine, max(first, engine.log.first_index), engine.commit_index):
             if entry.index <= len(self.committed):
                 if entry != self.committed[entry.index - 1]:
-                    raise Broken(f"{engine.member} commits {entry}, another {self.committed[entry.index - 1]}")
+                    raise Broken(
+                        f"{engine.member} commits {entry}, another member committed {self.committed[entry.index - 1]}"
+                    )
                 continue
             voters = self._voters_at(engine)
             holders = [voter for voter in voters if self._holds(voter, entry)]
             if len(holders) <= len(voters) // 2:
-                raise Broken(f"{engine.member} commits {entry}, which of {voters} only {holders} have synced")
+                raise Broken(f"{engine.member} commits {entry}, but only {holders} of {voters} have synced it")
             self.committed.append(entry)
             self.committed_in.append(engine.term)
             if entry.kind == EntryKind.CONFIG:
@@ -243,7 +251,9 @@ class History:
     def read(self, engine: Engine, committed: int) -> None:
         """Check a served read, which was requested when `committed` entries were known to be committed."""
         if engine.applied_index < committed:
-            raise Broken(f"{engine.member} serves a read at {engine.applied_index} that began after {committed}")
+            raise Broken(
+                f"{engine.member} serves a read at {engine.applied_index} that began after {committed} was committed"
+            )
 
     def check_logs(self, engines: list[Engine]) -> None:
         """Check log matching: logs with the same term at an index are identical up to that index."""

@@ -203,7 +203,7 @@ def _elect_unheard(world: RaftWorld, far: set[MemberId]) -> Node:
                 return node
         return None
 
-    assert world.run(5_000 * MS, lambda: elected_by_all() is not None), "no vote is unanimous"
+    assert world.run(5_000 * MS, lambda: elected_by_all() is not None), "no leader was elected unanimously"
     winner = elected_by_all()
     assert winner is not None
     world.cut_one_way({winner.member}, far - {winner.member})

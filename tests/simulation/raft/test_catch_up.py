@@ -42,4 +42,4 @@ def test_new_member_catches_up_despite_frequent_snapshots(padding: int, monkeypa
     def has_caught_up() -> bool:
         return learner.engine.log.last_index >= leader.engine.commit_index - 5 > 0
 
-    assert world.run(5_000 * MS, has_caught_up), "the learner gets one snapshot after the other"
+    assert world.run(5_000 * MS, has_caught_up), "the learner did not catch up"

@@ -27,5 +27,5 @@ def test_random_runs_are_safe_and_make_progress() -> None:
     """Finds event orderings that the unit tests miss."""
     marks = play_seeds(play_raft, range(FIRST, FIRST + SEEDS))
     if SEEDS >= 100:
-        assert not {what: marks[what] for what in EXPECTED if marks[what] < 5}, "what did not happen was not tested"
+        assert not {what: marks[what] for what in EXPECTED if marks[what] < 5}, "some events were rarely covered"
         assert marks[ONCE], ONCE

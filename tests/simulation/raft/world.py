@@ -131,7 +131,7 @@ class RaftWorld:
         return self.answers_who_dials and to.running and sender.member in to.dials()
 
     def is_linked(self, sender: MemberId, to: MemberId) -> bool:
-        """Return whether the link from `sender` to `to` is intact."""
+        """Return whether the link from `sender` to `to` is up."""
         return (sender, to) not in self._cut
 
     def is_heard(self, sender: MemberId, to: MemberId) -> bool:

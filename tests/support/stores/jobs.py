@@ -32,7 +32,7 @@ def seen_by_readers(store: ObjectStore, path: str = OUTPUT) -> tuple[JobId, dict
     except FileNotFoundError:
         return None
     found = {part.name: store.read(f"{path}/{part.path or part.name}")[0] for part in manifest.files}
-    assert all(len(found[part.name]) == part.bytes for part in manifest.files), "a part is not what was committed"
+    assert all(len(found[part.name]) == part.bytes for part in manifest.files), "a part does not match the manifest"
     return manifest.job, {part.name: found[part.name] for part in manifest.parts}
 
 

@@ -20,7 +20,7 @@ class Held:
         self.status = 0  # The status of the server's response.
 
     def wait(self) -> None:
-        assert self.arrived.wait(_WAIT_S), "no such request has come"
+        assert self.arrived.wait(_WAIT_S), "timed out waiting for the request"
 
 
 class Proxy:

@@ -49,7 +49,7 @@ def seaweed(directory: Path) -> Iterator[StoreServer]:
     """Run SeaweedFS (master, volume, filer and S3 gateway in one process). Skips the test if it is not installed."""
     program = shutil.which("weed")
     if program is None:
-        pytest.skip("SeaweedFS's `weed` is not on PATH: conda-forge has it as seaweedfs")
+        pytest.skip("`weed` is not on PATH: install seaweedfs from conda-forge")
     ports = _free_ports(8)
     directory.mkdir(parents=True)
     config = directory / "s3.json"
@@ -149,7 +149,7 @@ def install_azurite() -> Path:
         except subprocess.CalledProcessError as error:
             pytest.skip(f"npm cannot install azurite: {error.stderr[-300:]}")
         except subprocess.TimeoutExpired:
-            pytest.skip(f"npm has not installed azurite in {_INSTALL_S} s")
+            pytest.skip(f"npm did not install azurite within {_INSTALL_S} s")
         with contextlib.suppress(OSError):  # Another test process won the race.
             Path(draft).rename(place)
             Path(draft).mkdir()  # The context manager expects to delete it.
@@ -166,7 +166,7 @@ def _running(
     try:
         deadline = time.monotonic() + _START_S
         while True:
-            assert process.poll() is None, "the server has ended"
+            assert process.poll() is None, "the server exited"
             try:
                 make_bucket()
                 break

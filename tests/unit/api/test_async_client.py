@@ -293,7 +293,7 @@ def test_lock_in_doubt_before_body_starts_is_released(masters: FakeMasters, clie
 
     lock.acquire = acquire_and_sleep  # type: ignore[method-assign]
     with pytest.raises(LockInDoubt), lock:
-        pytest.fail("the body began")
+        pytest.fail("the body must not run")
     wait_for(lambda: "x" not in masters.state.service.names.locks)
     assert signal.getsignal(signal.SIGURG) is signal.SIG_DFL
 

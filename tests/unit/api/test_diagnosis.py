@@ -19,17 +19,17 @@ def messages(workers: list[Node], links: Iterable[tuple[Node, Node]]) -> list[st
     return [problem.message for problem in link_problems(workers, errors)]
 
 
-def test_isolated_worker_is_one_problem() -> None:
+def test_isolated_worker_is_reported_once() -> None:
     (message,) = messages(WORKERS, [(WORKERS[7], other) for other in WORKERS])
     assert message.startswith("worker 7 on h7 cannot reach worker 0 on h0, ") and "and 35 more" in message
 
 
-def test_firewall_between_all_workers_is_one_problem() -> None:
+def test_firewall_between_all_workers_is_reported_once() -> None:
     (message,) = messages(WORKERS, [(one, other) for one in WORKERS for other in WORKERS])
     assert "40 workers" in message and "h1:7200: refused" in message
 
 
-def test_partition_is_one_problem_per_direction() -> None:
+def test_partition_is_reported_once_per_direction() -> None:
     links = [(one, other) for one in WORKERS for other in WORKERS if (one.id < 10) != (other.id < 10)]
     assert len(messages(WORKERS, links)) == 2
 

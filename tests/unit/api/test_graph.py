@@ -127,7 +127,7 @@ def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -
         ),
     ],
 )
-def test_invalid_graph_is_refused_by_name(mistake: Callable[[GraphBuilder], object], message: str) -> None:
+def test_error_names_invalid_part_of_graph(mistake: Callable[[GraphBuilder], object], message: str) -> None:
     def build_and_run() -> None:
         graph = GraphBuilder()
         graph.write(graph.read("source", "a", words))

@@ -97,7 +97,7 @@ def test_run_waits_for_remaining_processes_of_killed_run(
     assert beside(output) == []
 
 
-def test_run_with_same_explicit_id_starts_fresh(run: Path, output: Path) -> None:
+def test_rerun_with_same_explicit_id_starts_fresh(run: Path, output: Path) -> None:
     prepare(make_commit(output, 2))
     record_job(run, KILLED, str(output), is_unique=False)
     clean_up_leftovers(str(output), KILLED, Settings())
@@ -124,7 +124,9 @@ def test_old_output_in_trash_of_killed_retraction_is_kept(run: Path, output: Pat
     old = stop_replacement_at("commit.replace.moved", output)
     move_to_trash(make_commit(output, 2).paths, PosixDisk())
     assert delete_killed_run(run)
-    assert [one.is_decided for one in open_location(str(output)).leftovers()] == [True], "gc would delete it"
+    assert [one.is_decided for one in open_location(str(output)).leftovers()] == [True], (
+        "gc would delete an undecided commit"
+    )
     recover(str(output))
     assert contents(output) == old
 

@@ -93,7 +93,7 @@ def test_killing_finished_job_succeeds(masters: FakeMasters) -> None:
 
 
 @pytest.mark.parametrize(("lock", "says"), [("held", "too late"), ("waiting", "will end as killed")])
-def test_kill_of_committing_job_is_too_late_only_if_lock_is_held(masters: FakeMasters, lock: str, says: str) -> None:
+def test_kill_of_committing_job_fails_only_if_lock_is_held(masters: FakeMasters, lock: str, says: str) -> None:
     """Otherwise the user would wait for output that never appears."""
     masters.jobs[JOB] = msgspec.structs.replace(
         status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0)

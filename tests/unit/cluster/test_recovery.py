@@ -90,7 +90,7 @@ def test_diverged_master_is_not_used_for_recovery(tmp_path: Path) -> None:
     found = Recovery(cluster.path)
     assert found.best.master_id == 1
     assert "entry 4" in found.masters[2].problem
-    assert not found.has_quorum, "the other one may have agreed with it on what only its log has"
+    assert not found.has_quorum, "the diverged master may have formed a quorum for entries that only its log has"
     assert list(state_of(found.backup(), "b").service.keys.items) == ["key0", "key1"]
     said = CliRunner().invoke(make_app(), ["masters", "recover", "--dir", str(cluster.path)])
     assert said.exit_code == 2

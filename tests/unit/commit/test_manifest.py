@@ -44,7 +44,7 @@ def test_encoding_is_deterministic() -> None:
     assert decode_record(encode_record(one), where="") == one
 
 
-def test_success_has_keys_that_readers_rely_on() -> None:
+def test_success_file_has_required_keys() -> None:
     """User scripts parse it."""
     manifest = json.loads(encode_manifest(make_manifest(record([winner(0)], {"lines": 3}))))
     assert manifest == {

@@ -159,7 +159,7 @@ def test_slow_publication_gets_no_speculative_attempt_while_lock_is_in_doubt(gua
         assert len(guarded.running("publish")) == attempts
 
 
-def test_publication_that_finishes_before_being_stopped_counts(guarded: FakeCluster) -> None:
+def test_publication_that_finishes_before_being_stopped_commits_job(guarded: FakeCluster) -> None:
     """The output exists, regardless of who holds the lock now."""
     publishing(guarded)
     ((session, start),) = guarded.running("publish")
@@ -300,7 +300,7 @@ def test_session_is_logged_before_it_acquires_locks() -> None:
     assert holder.poll("1", locks(a="/out")) == ExternalLockReport("")
 
 
-def test_outputs_with_same_lock_name_take_turns() -> None:
+def test_jobs_with_same_lock_name_run_serially() -> None:
     """A session queues only once per lock, so releasing it for one job would also release it for the other."""
     lock_service, wanted = FakeLockService(), dict(locks(a="/x/y", b="/x:y"))
     holder = new_holder(lock_service)

@@ -1,4 +1,4 @@
-"""Ranges of a compressed file together behave like the whole file, and are planned only where they help."""
+"""Reading a compressed file in ranges equals reading it whole. Files are split only for idle slots."""
 
 import bz2
 import gzip
@@ -85,7 +85,7 @@ def test_truncation_is_an_error_with_any_estimate(tmp_path: Path, text_bytes: in
         outcome(file, Text(), [file.bytes // 2])
 
 
-def test_range_has_its_share_and_reports_progress_while_skipping(tmp_path: Path) -> None:
+def test_range_reads_proportional_part_and_reports_progress_while_skipping(tmp_path: Path) -> None:
     file = replace(stored(tmp_path / "in", bz2.compress(TEXT)), ranges=2, text_bytes=len(TEXT))
     calls, file_range = [], FileRange(0, file.bytes // 2, file.bytes - file.bytes // 2)
     plan = InputPlan(format=Text(), errors="strict", line_bytes_max=99)
@@ -125,6 +125,6 @@ def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
     assert [ranges(packed, format=format) for format in (None, Csv(multiline=True), Parquet())] == [[0]] * 3
 
 
-def test_each_range_is_a_task_however_small() -> None:
+def test_each_range_gets_own_task_regardless_of_size() -> None:
     splits = plan_splits([10, 0], split_bytes=100, files_max=10, uncut={0}, ranges=[3, 2])
     assert list(splits) == [[FileRange(0, 0, 3)], [FileRange(0, 3, 3)], [FileRange(0, 6, 4)]]

@@ -91,7 +91,7 @@ def test_reused_record_is_captured_when_yielded(path: Path, batches: bool) -> No
     assert read(Reads(rows), path, batches=batches) == [{"tags": ["a"]}, {"tags": ["b"]}]
 
 
-def test_uncopyable_record_is_passed_on_before_reader_continues(path: Path) -> None:
+def test_uncopyable_record_is_mapped_before_reader_advances(path: Path) -> None:
     def views(stream: Any) -> Iterator[memoryview]:
         buffer = bytearray(2)
         while stream.readinto(buffer):
@@ -191,7 +191,7 @@ def test_swallowed_read_error_fails_attempt_as_storage_error(path: Path, monkeyp
     monkeypatch.setattr(inputs, "open_input", lambda url: Broken())
     with pytest.raises(OSError, match=str(path)) as caught:
         read(Reads(forgiving), path)
-    assert "forgiving" not in [entry.name for entry in caught.traceback]  # That frame would put the blame on the user.
+    assert "forgiving" not in [entry.name for entry in caught.traceback]  # That frame would make it a user error.
 
 
 def test_swallowed_decompression_error_is_raised(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_files_are_split_only_if_format_allows_and_uncompressed(tmp_path: Path) 
     assert [len(plan(tmp_path, kind(None), tmp_path / name).splits) for kind, name in cases] == [1, 3, 1]
 
 
-def test_error_in_submitter_names_line_of_format(tmp_path: Path, path: Path) -> None:
+def test_format_error_in_submitter_reports_source_line(tmp_path: Path, path: Path) -> None:
     class Strict(Reads):
         def validate(self, file: Any, head: bytes) -> None:
             raise self.function
@@ -250,7 +250,7 @@ def test_unclosed_wrapper_fails_job(wrap: Any) -> None:
         run_inline(jr.Job(map=lambda line: [(line, 1)], output_format=Writes(wrap)), ["a"], mappers=1)
 
 
-def test_error_in_open_is_reported_as_users_error() -> None:
+def test_error_in_open_is_reported_as_user_error() -> None:
     """The format runs inside a context manager, whose frames must not hide it or make this a storage error."""
     job = jr.Job(map=lambda line: [(line, 1)], output_format=Writes(lambda *_: Path("/missing/x").read_text()))
     with pytest.raises(FileNotFoundError) as caught:
@@ -314,7 +314,7 @@ def test_plan_describes_built_in_format_by_name_and_options() -> None:
 
 
 def test_class_name_in_manifest_is_never_imported() -> None:
-    """Whoever can write a manifest must not be able to run code in its readers."""
+    """Write access to a manifest must not allow code execution in its readers."""
     with pytest.raises(jr.SpecError, match=r"open_output\(url, format="):
         stored_format(FormatEntry("main", "class:jobrunner.formats.text:Text"), "part-00000.txt")
 

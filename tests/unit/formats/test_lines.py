@@ -54,7 +54,7 @@ def expected(data: bytes) -> list[bytes]:
     st.lists(st.integers(0, 60), max_size=4),
     st.integers(1, 12),
 )
-def test_ranges_covering_file_yield_each_line_once(parts: list[bytes], cuts: list[int], block: int) -> None:
+def test_ranges_covering_file_yield_each_line_exactly_once(parts: list[bytes], cuts: list[int], block: int) -> None:
     """A line that spans a boundary must not be lost, duplicated or cut in two."""
     data = b"".join(parts)
     with TemporaryDirectory() as directory, patch("jobrunner.formats.lines.BLOCK_BYTES", block):

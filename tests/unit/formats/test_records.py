@@ -58,7 +58,7 @@ def test_timestamps_equal_those_of_pyarrow(unit: str, per_second: int, zone: str
         assert repr(python_values(some)) == repr(some.to_pylist())
 
 
-def test_dates_outside_pythons_range_are_rejected() -> None:
+def test_dates_outside_python_range_are_rejected() -> None:
     column = pa.array([-719_162, None, 2_932_896], pa.date32())
     assert python_values(column) == column.to_pylist()
     for number, kind in [(-719_163, pa.date32()), (2_932_897, pa.date32()), (-(1 << 63), pa.timestamp("us"))]:

@@ -65,14 +65,14 @@ def test_equal_keys_share_encoding_and_normal_form(equal: list[Any]) -> None:
 
 
 @pytest.mark.parametrize(("limit", "sign"), [(datetime.min, 1), (datetime.max, -1)])
-def test_instant_beyond_range_of_utc_has_normal_form(limit: datetime, sign: int) -> None:
+def test_datetime_outside_utc_range_is_normalized(limit: datetime, sign: int) -> None:
     """Such times serve as sentinels, and `astimezone` raises OverflowError for them."""
     hour = timedelta(hours=sign)
     equal = [limit.replace(tzinfo=timezone(hour)), (limit + hour).replace(tzinfo=timezone(2 * hour))]
     assert normalize_key(equal[0]) == equal[0] and repr(normalize_key(equal[0])) == repr(normalize_key(equal[1]))
 
 
-def test_times_around_clock_changes_are_equal_as_in_dict() -> None:
+def test_times_around_dst_transitions_follow_python_equality() -> None:
     """Python treats a repeated or skipped local time as equal only to itself in the same zone, whatever its fold."""
     berlin, paris = ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Paris")
     times = [

@@ -23,8 +23,8 @@ keys = st.lists(st.binary(max_size=3), max_size=30)
 
 @settings(max_examples=100, deadline=None)
 @given(keys, keys, st.integers(1, 6), st.booleans())
-def test_every_reducer_gets_its_range(sample: list[bytes], given_keys: list[bytes], reducers: int, both: bool) -> None:
-    """A key on the wrong side of a cut is out of order in the output."""
+def test_keys_are_partitioned_by_range(sample: list[bytes], given_keys: list[bytes], reducers: int, both: bool) -> None:
+    """A key on the wrong side of a cut point is out of order in the output."""
     cuts = cut_points(map(encode_key, sample), reducers)
     column = encode_keys(given_keys)
     rows = compose(column, encode_keys([1] * len(given_keys))) if both else column
@@ -43,7 +43,7 @@ def by_line(lines: pa.RecordBatch) -> pa.RecordBatch:
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.text("ab", max_size=3), max_size=30))
-def test_all_lines_come_out_in_order(lines: list[str]) -> None:
+def test_output_is_totally_ordered(lines: list[str]) -> None:
     """Duplicate lines are kept, since nothing is reduced."""
     for function in (by_line, lambda line: [(line, None)]):
         job = Job(map=function, reduce=Each(), partition=TotalOrder())

@@ -57,7 +57,7 @@ def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: LockHarn
     assert "x" not in bench.service.names.locks
 
 
-def test_two_requests_of_one_session_exclude_each_other(bench: LockHarness) -> None:
+def test_two_requests_of_one_session_are_mutually_exclusive(bench: LockHarness) -> None:
     """Two threads of one program are two holders."""
     a = bench.client("a")
     first, granted = bench.lock(a)
@@ -76,7 +76,7 @@ def test_failed_try_acquire_names_holder_and_does_not_queue(bench: LockHarness) 
     assert not bench.service.names.locks
 
 
-def test_readers_share_and_queued_writer_blocks_later_readers(bench: LockHarness) -> None:
+def test_readers_share_lock_and_queued_writer_blocks_later_readers(bench: LockHarness) -> None:
     """Otherwise a stream of readers would starve the writer."""
     a, b, w, c = (bench.client(name) for name in "abwc")
     one, two = bench.lock(a, shared=True), bench.lock(b, shared=True)
@@ -186,7 +186,7 @@ def test_forced_release_history_is_bounded(bench: LockHarness) -> None:
     assert len(bench.service.names.forced) == FORCED_KEPT_MAX
 
 
-def test_job_and_client_exclude_each_other_from_output(bench: LockHarness) -> None:
+def test_output_lock_excludes_both_jobs_and_clients(bench: LockHarness) -> None:
     """Two writers would mix their files in one directory."""
     a, names = bench.client("a"), bench.service.names
     assert names.reserve("output:/o", JOB) == ""
@@ -268,7 +268,7 @@ class LockMachine(RuleBasedStateMachine):
         line = self.waiting(name)
         ticket, outcome = self.bench.lock(client, name, shared=shared, wait=wait, delay=delay)
         if isinstance(outcome, Granted):
-            assert not line, "granted past the line"
+            assert not line, "granted ahead of the wait queue"
         self.tickets.append((client, ticket, name))
         self.look()
 

@@ -80,7 +80,7 @@ def test_purging_job_drops_its_notifications() -> None:
     for number in range(5):
         cluster.submit(maps=1, reduces=0, job=JobId(f"{JOB}-{number}"), output=f"/{number}")
         cluster.run()
-    assert len(cluster.state.outbox.pending) == 3, "as many as jobs are kept"
+    assert len(cluster.state.outbox.pending) == 3, "the outbox is bounded by the number of retained jobs"
     assert cluster.state.outbox.given_up == {"oncall": 2}
 
 

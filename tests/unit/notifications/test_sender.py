@@ -135,7 +135,7 @@ def test_delivery_is_retried_with_backoff_then_dropped() -> None:
                 world.time += pause_s - 0.5
                 for _ in range(5 if pause_s else 0):
                     await asyncio.sleep(0.002)
-                assert len(world.got) == tries, "not before its time"
+                assert len(world.got) == tries, "retried before the backoff elapsed"
                 world.time += 0.5
                 await world.until(lambda tries=tries: len(world.problems) > tries)  # type: ignore[misc]
         assert world.problems == [
@@ -144,7 +144,9 @@ def test_delivery_is_retried_with_backoff_then_dropped() -> None:
             "HTTP status 400",
             *["HTTP status 500"] * (TRIES_MAX - 3),
         ]
-        assert len({headers["webhook-id"] for headers, _ in world.got}) == 1, "the receiver knows repeats"
+        assert len({headers["webhook-id"] for headers, _ in world.got}) == 1, (
+            "retries must have the same id, for deduplication"
+        )
         assert (world.outbox.pending, world.outbox.given_up) == ({}, {"oncall": 1})
 
     asyncio.run(scene())

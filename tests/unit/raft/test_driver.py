@@ -192,7 +192,7 @@ class Instant(Store):
 
 
 class Frozen(SystemClock):
-    """A stopped clock, by which no sync is ever slow."""
+    """A frozen clock, so that no sync appears slow."""
 
     now = staticmethod(lambda: 0.0)
 

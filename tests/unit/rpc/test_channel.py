@@ -116,7 +116,7 @@ def test_largest_accepted_message_fits_in_frame() -> None:
         there.reply_to(request.id, Word("", bytes(size)))
         assert len(carry(there, here)) == 1
     else:
-        pytest.fail("no size was refused")
+        pytest.fail("no message size was rejected")
 
 
 def test_oversized_frame_is_rejected_before_decoding() -> None:

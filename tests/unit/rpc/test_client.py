@@ -181,7 +181,7 @@ def test_rejection_that_predates_election_is_ignored() -> None:
             await until(lambda: len(calls.connected) == 3)
             answered = await text(calls, "elected meanwhile")
             assert answered == f"elected meanwhile by {masters.leader}"
-            assert [len(each.asked) for each in masters.masters].count(0) == 2, "nobody else was asked"
+            assert [len(each.asked) for each in masters.masters].count(0) == 2, "no other master should get a request"
 
     run(main)
 

@@ -170,7 +170,7 @@ def test_stalled_bulk_link_is_bounded_and_spares_control_link() -> None:
             while not heard.unreachable:
                 links.send(B, word("x", 60_000), bulk=True)
                 sent += 1
-                assert sent < 2_000, "memory is not bounded"
+                assert sent < 2_000, "the queue is unbounded"
                 if sent % 10 == 0:
                     await asyncio.sleep(0)
             links.send(B, word("still fine"), bulk=False)

@@ -104,7 +104,7 @@ def test_vectors_mix_with_lists_and_none(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", FORMATS[:-1])
-def test_reused_vector_is_written_as_it_was_yielded(name: str) -> None:
+def test_reused_vector_is_captured_when_yielded(name: str) -> None:
     def pairs() -> Any:
         vector = np.zeros(2)
         for number in range(3):

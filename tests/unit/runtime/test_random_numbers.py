@@ -37,7 +37,7 @@ def test_seeding_does_not_load_numpy_random() -> None:
     assert _drawn_in_a_fresh_process(program).strip() == "False"
 
 
-def test_each_task_draws_its_own_numbers() -> None:
+def test_each_task_gets_distinct_random_numbers() -> None:
     import random
 
     def draw(partition: int) -> float:

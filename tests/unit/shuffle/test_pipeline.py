@@ -128,7 +128,7 @@ def check_identity_combine(maps: list[Pairs]) -> None:
 
 @small
 def test_combiner_does_not_change_result() -> None:
-    """That holds for values of any type, and also if the combiner is bypassed in the middle of a map."""
+    """Covers values of any type, and a combiner that is bypassed partway through a map."""
     for trial_rows in (5, 1_000):
         with patch("jobrunner.shuffle.map_side.combiner._TRIAL_ROWS", trial_rows):
             check_user_combine()
@@ -292,7 +292,7 @@ def test_sums_use_values_as_yielded() -> None:
 
 
 @pytest.mark.parametrize("value", [b"x" * 10_000, [b"x" * 10_000], (1, b"x" * 10_000)], ids=type)
-def test_few_large_values_are_buffered_at_once(value: Any) -> None:
+def test_buffer_holds_few_large_values(value: Any) -> None:
     """A chunk of 2,000 one-megabyte values would exhaust memory regardless of the buffer limit."""
     for buffer in (PairBuffer(32_768), GroupBuffer(32_768)):
         pairs = zip(range(200), itertools.repeat(value))

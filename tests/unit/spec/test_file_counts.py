@@ -3,7 +3,7 @@
 from jobrunner.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, UNDECODABLE, closing_lines, surplus
 
 
-def test_job_names_few_files_but_counts_all_lines() -> None:
+def test_job_lists_bounded_number_of_files_but_counts_all_lines() -> None:
     """Ten thousand Latin-1 files must not create ten thousand counters on the masters."""
     job: dict[str, int] = {}
     for task in range(100):

@@ -88,7 +88,7 @@ def test_non_utf8_name_is_reported_like_missing_input(tmp_path: Path) -> None:
         list_inputs([str(tmp_path)])
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
+@pytest.mark.skipif(os.geteuid() == 0, reason="root bypasses file permissions")
 def test_unreadable_input_is_reported(tmp_path: Path) -> None:
     make(tmp_path, "d/secret", "closed/x")
     (tmp_path / "d/secret").chmod(0)

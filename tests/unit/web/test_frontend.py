@@ -129,7 +129,7 @@ def test_only_cluster_token_can_create_tickets() -> None:
     run(main)
 
 
-def test_probes_name_failed_checks_and_only_vital_ones_affect_liveness() -> None:
+def test_probes_name_failed_checks_and_only_critical_ones_affect_liveness() -> None:
     """Restarting a master does not restore a lost quorum."""
 
     async def main() -> None:

@@ -49,7 +49,7 @@ def test_gpu_is_assigned_to_one_process() -> None:
     assert runs(worker.run(first, second, third)) == [(1, ("0",)), (2, ("GPU-b",))]
     assert runs(worker.core.ended(map_done(first))) == []
     assert runs(worker.core.slot_exited(1, EndCause.SIGNAL, "")) == [(3, ("0",))]
-    assert runs(worker.run(sized(4))) == [(4, ())], "others need no GPU"
+    assert runs(worker.run(sized(4))) == [(4, ())], "attempts without GPUs should still run"
 
 
 def test_gpu_detection_matches_cuda(tmp_path: Path) -> None:

@@ -148,7 +148,7 @@ def test_publisher_killed_at_any_request_is_finished_by_another(kind: type[FakeT
 def test_stale_publisher_changes_nothing(kind: type[FakeTree], if_exists: IfExists, until: str) -> None:
     """It could otherwise remove the next job's output or publish a failed job."""
     if until == "replaced" and kind is MovesInside:
-        pytest.skip("nothing is replaced there")
+        pytest.skip("this store does not support replacement")
     for tree, winners, index in each_request(kind, if_exists):
         after: list[object] = []
 

@@ -176,11 +176,11 @@ class World:
             assert seen is None or self.before == {}
             stable = not self.is_disturbed and self.job.number == 2 and is_ended(self.job.state)
             assert not (stable and self.job.state in (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)), (
-                "G4: it has vanished"
+                "the committed output disappeared"
             )
             return
         number = next(number for number in (1, 2, 3) if seen == output_of(number))  # A mixed output matches none.
-        assert number >= self.newest, f"{number} came back after {self.newest}"
+        assert number >= self.newest, f"output {number} reappeared after output {self.newest}"
         self.newest = number
         second = self.jobs[0]
         if number == 1:
@@ -209,7 +209,7 @@ class World:
                     self.judge()
             self.go_on()
         else:
-            raise AssertionError("the jobs do not end")
+            raise AssertionError("the jobs did not finish")
         settled = self.look()
         for actor in self.actors():
             while not actor.is_done:

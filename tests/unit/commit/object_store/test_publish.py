@@ -180,7 +180,7 @@ class Zombie:
 def test_stale_publisher_changes_nothing(store: FakeStore, until: str) -> None:
     """It could otherwise remove the next job's output or publish a failed job."""
     if until == "retracted" and (store.kind == "manifest" or isinstance(store, WeakAborts)):
-        pytest.skip("there is no place to withdraw; said at retract_store")
+        pytest.skip("this store cannot withdraw a reservation; see retract_store")
     index, is_done = 0, False
     while not is_done:
         run_job(make_commit(store, 1), 3)

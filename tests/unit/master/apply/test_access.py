@@ -230,7 +230,7 @@ def test_job_continues_when_storage_recovers() -> None:
     for _ in range(100):
         cluster.step()
     assert cluster.status.waiting_for == "a worker that can access /out"
-    assert cluster.record.unsuccessful_count < 30, "retries back off"
+    assert cluster.record.unsuccessful_count < 30, "retries must back off"
     cluster.lacks = {}
     status = cluster.to_end()
     assert status.state is JobState.COMMITTED and status.excluded == ()
@@ -303,7 +303,7 @@ def test_committed_job_reports_abandoned_cleanup() -> None:
     assert status.state is JobState.COMMITTED and "`jobrunner gc`" in status.not_promised[-1]
 
 
-def test_avoided_worker_gets_tasks_that_no_other_can_run() -> None:
+def test_avoided_worker_gets_tasks_that_no_other_worker_can_run() -> None:
     cluster = Hosts(3)
     cluster.lacks = {1: ["/out"], 2: ["/out"]}
     cluster.step()

@@ -31,7 +31,7 @@ SOURCE = stage("a", 2)
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), output="side")], "none that writes the output 'main'"),
     ],
 )
-def test_invalid_graph_is_refused_by_stage(stages: list[StageSpec], message: str) -> None:
+def test_error_names_invalid_stage_of_graph(stages: list[StageSpec], message: str) -> None:
     with pytest.raises(SpecError, match=message):
         check_graph(stages)
 
@@ -96,7 +96,7 @@ def test_only_foldable_consumer_of_skewed_shuffle_is_split() -> None:
     assert list(cluster.state.jobs[JOB].stages) == ["source", "sums-parts", "sums", "side", "shares"]
 
 
-def test_attempt_that_waits_for_locations_gives_up_its_slot() -> None:
+def test_attempt_waiting_for_locations_releases_its_slot() -> None:
     """Locations are served only once the parent is complete again, and recomputing the parent needs a slot."""
     cluster = Chain([stage("a", 2), stage("b", 2, ("a", ONE_TO_ONE), output="main")])
     cluster.end("a")

@@ -31,10 +31,10 @@ def test_job_is_retained_until_workers_acknowledge_its_end() -> None:
     cluster.leader = Controller(cluster.leader.epoch, cluster.now, LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=1))
     cluster.forgotten.clear()
     cluster.tick(beats=False)
-    assert len(cluster.state.jobs) == 3, "this leader has told nobody yet"
+    assert len(cluster.state.jobs) == 3, "the new leader has not notified any worker yet"
     cluster.tick()
     assert len(cluster.forgotten) == 3
-    assert len(cluster.state.jobs) == 3, "said, and not yet known to have arrived"
+    assert len(cluster.state.jobs) == 3, "the notification is sent but not yet acknowledged"
     cluster.tick()
     assert len(cluster.state.jobs) == 1
 

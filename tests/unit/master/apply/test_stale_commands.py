@@ -189,7 +189,7 @@ class InterleavingFiles(RealFiles):
         return super().open(path)
 
 
-def test_receiving_snapshot_while_taking_one_is_safe(tmp_path: Path) -> None:
+def test_snapshot_install_during_snapshot_creation_is_safe(tmp_path: Path) -> None:
     """A lagging follower does both. If one removed the other's file, the master would crash."""
     files, directory = InterleavingFiles(), str(tmp_path / "d")
     init_store(directory, cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=files)

@@ -137,7 +137,7 @@ def test_lost_map_output_is_recomputed_only_while_needed(cluster: FakeCluster) -
     assert cluster.job == JobState.COMMITTED
 
 
-def test_lost_map_output_is_not_recomputed_once_all_is_sealed(cluster: FakeCluster) -> None:
+def test_lost_map_output_is_not_recomputed_after_last_seal(cluster: FakeCluster) -> None:
     """Recomputing it would only delay the job."""
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
@@ -448,7 +448,7 @@ def test_record_is_not_blamed_until_another_worker_also_fails(cluster: FakeClust
         assert cluster.job == JobState.RUNNING
         cluster.listen(1)
         session, start = cluster.running("map")[0]
-        assert session == first, "the leader was not told, so that it tries the same worker again"
+        assert session == first, "the leader is not notified, so it retries on the same worker"
 
 
 def test_fatal_error_fails_job_immediately(cluster: FakeCluster) -> None:

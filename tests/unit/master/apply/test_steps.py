@@ -138,7 +138,7 @@ def test_readers_see_lost_owners_only_for_unneeded_output() -> None:
     chain.end("1-map")
     chain.end("1-reduce")
     table = chain.table("1-reduce")
-    assert set(table.owner) == set(chain.sessions), "one on each worker"
+    assert set(table.owner) == set(chain.sessions), "expected one on each worker"
     chain.tick()
     chain.tick()
     session, start = chain.running("2-map")[0]

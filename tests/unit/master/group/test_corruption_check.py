@@ -97,7 +97,7 @@ def test_hashes_from_other_version_or_entry_are_ignored() -> None:
     assert compare_hashes(3, {A: hashed("x"), B: hashed("x"), C: hashed("y", index=6)}, hashed("x")) == HashComparison()
 
 
-def test_only_named_master_stops() -> None:
+def test_only_master_named_in_command_stops() -> None:
     """It exits with status 5, and does so again when it replays the entry after a restart."""
     stop = StopMaster(A, 7, "its hash differs")
     with pytest.raises(CorruptData, match="entry 7") as raised:
@@ -111,7 +111,7 @@ def test_idle_cluster_is_scanned_only_once() -> None:
     state, agreement = state_with_tasks(20_000), CorruptionCheck(A, version="1", check_s=1)
     now, check_times = 0.0, 0
     while (command := agreement.due(state, now)) is not None:
-        assert agreement.due(state, now) is None, "sooner than asked for"
+        assert agreement.due(state, now) is None, "the check is not due yet"
         check_times += 1
         agreement.applied(check_times, command, state)
         now += 1

@@ -83,14 +83,14 @@ def test_short_attempts_are_prefetched_in_batches(cluster: FakeCluster) -> None:
         report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
     cluster.tick()
     cluster.tick()
-    assert len(cluster.running("map")) == 2 * (1 + 4), "two slots, and queue_max for each"
+    assert len(cluster.running("map")) == 2 * (1 + 4), "expected two slots, each with queue_max prefetched attempts"
     assert worker_infos(cluster.state, set())[0].running == [f"{JOB}/map/{number}/0" for number in (2, 3)]
     entries = []
     for _ in range(5):
         _, start = cluster.running("map")[0]
         report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
         entries.append(len(cluster.leader.tick(cluster.state, cluster.now)[0]))
-    assert entries == [0, 0, 0, 0, 1], "nothing while half of what waits is still there"
+    assert entries == [0, 0, 0, 0, 1], "no refill until the queue is half empty"
 
 
 def test_missed_instructions_are_resent_in_bounded_messages(cluster: FakeCluster) -> None:  # noqa: F811
@@ -158,7 +158,7 @@ def test_attempt_queued_behind_long_one_moves_to_free_worker(cluster: FakeCluste
         cluster.heartbeat(free)
         cluster.tick(beats=False)
     assert list(cluster.held[busy]) == [*running, *waiting[3:]] and len(cluster.held[free]) == 3
-    assert cluster.state.jobs[JOB].stages[MAP].faults == {}, "nothing is charged to the tasks"
+    assert cluster.state.jobs[JOB].stages[MAP].faults == {}, "no failure should be charged to a task"
 
 
 def test_one_cpu_starved_attempt_does_not_disable_prefetch(cluster: FakeCluster) -> None:  # noqa: F811
@@ -299,7 +299,9 @@ def test_only_next_queued_jobs_are_set_up_in_order(cluster: FakeCluster) -> None
     for _ in range(3):
         cluster.tick()
     assert [start.attempt.job for _, start in cluster.running("map")] == jobs[:1]
-    assert [start.attempt.job for _, start in cluster.running("setup")] == [jobs[JOBS_AHEAD]], "one has begun"
+    assert [start.attempt.job for _, start in cluster.running("setup")] == [jobs[JOBS_AHEAD]], (
+        "expected exactly one running setup"
+    )
     cluster.run()
     assert all(cluster.state.jobs[job].state == "committed" for job in jobs[-3:])
 

@@ -12,7 +12,9 @@ from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # n
 def propose_with_follow_ups(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # noqa: F811
     """Propose a command with its follow-ups, as the request handlers do, and apply them in order."""
     proposals = cluster.leader.follow_ups(cluster.state, command, cluster.now)
-    assert not cluster.leader.follow_ups(cluster.state, command, cluster.now), "each is proposed once at a time"
+    assert not cluster.leader.follow_ups(cluster.state, command, cluster.now), (
+        "a pending follow-up must not be proposed again"
+    )
     cluster.propose(command)
     for proposal in proposals:
         cluster.propose(proposal.command)

@@ -42,7 +42,7 @@ def test_slot_count_follows_resource_request() -> None:
     )
     assert slots_for(ResourceRequest(memory_bytes=8 * GIB), shape) == 4
     assert slots_for(ResourceRequest(memory_bytes=8 * GIB + 1), shape) == slots_for(ResourceRequest(gpus=1), shape) == 0
-    assert slots_for(ResourceRequest(9_000, 99 * GIB), (4, Capacity())) == 1, "nothing is known of the worker"
+    assert slots_for(ResourceRequest(9_000, 99 * GIB), (4, Capacity())) == 1, "the worker's capacity is unknown"
     assert str(ResourceRequest(1_500, GIB // 2, 1)) == "1.5 cpus, 0.5 GiB and 1 gpu"
 
 
@@ -102,7 +102,7 @@ def test_out_of_memory_task_is_retried_with_double_memory(cluster: FakeCluster) 
 def test_job_that_fits_no_worker_reports_it(cluster: FakeCluster) -> None:  # noqa: F811
     """It would otherwise wait forever while appearing to be next."""
     resources = ResourceRequest(memory_bytes=64 * GIB)
-    assert explain_unsatisfiable(cluster.state, resources) == "", "no worker is known"
+    assert explain_unsatisfiable(cluster.state, resources) == "", "there are no workers yet"
     cluster.register(0, slots=4, capacity=WORKER)
     start(cluster, resources=resources)
     reason = wait_reason(cluster.state, cluster.state.jobs[JOB])

@@ -47,7 +47,7 @@ def test_tiny_job_is_chained_on_one_worker_in_dependency_order(
 @pytest.mark.parametrize(
     ("slots", "reduces", "is_whole"), [(1, 4, True), (2, 5, False), (8, 8, True), (16, 16, True), (32, 17, False)]
 )
-def test_job_with_one_reduce_per_slot_is_tiny(
+def test_job_with_one_reduce_per_slot_counts_as_tiny(
     cluster: FakeCluster,  # noqa: F811
     slots: int,
     reduces: int,

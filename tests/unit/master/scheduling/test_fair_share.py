@@ -133,7 +133,7 @@ def test_attempts_queued_behind_long_one_are_revoked_for_next_job() -> None:
         )
         cluster.tick(beats=False)
     assert len(cluster.held[session]) == 1
-    assert cluster.state.jobs[first].stages[MAP].faults == {}, "nothing is charged to the tasks"
+    assert cluster.state.jobs[first].stages[MAP].faults == {}, "no failure should be charged to a task"
 
 
 def test_priority_can_change_while_job_is_queued_or_running() -> None:
@@ -151,10 +151,10 @@ def test_priority_can_change_while_job_is_queued_or_running() -> None:
     late = [cluster.add(number, 1) for number in range(3, 20)]
     cluster.propose(Prioritize(late[-1], Priority.HIGH))
     cluster.tick()
-    assert late[-1] in cluster.state.assigned.set_ups, "the order of set-ups follows too"
+    assert late[-1] in cluster.state.assigned.set_ups, "priority also determines the setup order"
     cluster.propose(Kill(late[-1], "no longer needed"))
     cluster.propose(Prioritize(late[-1], Priority.LOW))
-    assert cluster.state.jobs[late[-1]].submit.priority == Priority.HIGH, "it is too late for a job that has ended"
+    assert cluster.state.jobs[late[-1]].submit.priority == Priority.HIGH, "the priority of a finished job cannot change"
 
 
 def test_user_with_one_job_is_set_up_before_another_users_backlog() -> None:

@@ -59,7 +59,7 @@ def test_preempted_wide_attempt_frees_all_its_slots() -> None:
     assert cluster.slots_of(*jobs) == [4, 4] and cluster.preempted(*jobs) == [2, 0]
 
 
-def test_wide_tasks_preempt_to_get_their_share() -> None:
+def test_wide_tasks_preempt_to_reach_fair_share() -> None:
     """Regression test: wide tasks never triggered preemption."""
     cluster = PreemptingCluster(4, 4)
     jobs = [cluster.begin("ann"), cluster.begin("bob", resources=ResourceRequest(2_000))]
@@ -76,7 +76,7 @@ def test_gpu_task_preempts_only_gpu_attempt() -> None:
     assert cluster.slots_of(*jobs) == [1, 6, 1] and cluster.preempted(*jobs) == [1, 0, 0]
 
 
-def test_short_tasks_preempt_to_get_their_share() -> None:
+def test_short_tasks_preempt_to_reach_fair_share() -> None:
     """Regression test: they were prefetched behind hour-long attempts, so their job did not appear to be waiting."""
     cluster = PreemptingCluster(2, 2)
     jobs = [cluster.begin("ann", maps=3), cluster.begin("bob", maps=10)]

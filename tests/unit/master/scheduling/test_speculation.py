@@ -56,7 +56,7 @@ def test_straggler_gets_one_speculative_attempt_on_idle_worker(race: tuple[FakeC
     assert len(running) == 2 and slow in running
     assert len({start.attempt.task for start in running.values()}) == 1
     run_slowly(masters, slow, 60_000)
-    assert attempts(masters) == running, "never a third one"
+    assert attempts(masters) == running, "a third attempt must not start"
     status = job_status(masters.state, masters.state.jobs[JOB])
     assert "1 running (1 of them slow, with a speculative attempt)" in str(status.waiting_for)
 
@@ -72,8 +72,8 @@ def test_first_result_wins_and_other_attempt_is_stopped(race: tuple[FakeCluster,
     stage = masters.state.jobs[JOB].stages[MAP]
     assert stage.complete and not stage.faults and stage.ends[EndCause.SUPERSEDED] == 1
     masters.tick()
-    assert running[beaten].token not in masters.held[beaten], "the leader has stopped it"
-    assert report(masters, beaten, running[beaten], 9_000) == Verdict.LOST, "it ended before it was stopped"
+    assert running[beaten].token not in masters.held[beaten], "the leader should have stopped the loser"
+    assert report(masters, beaten, running[beaten], 9_000) == Verdict.LOST, "the loser finished before it was stopped"
     masters.run()
     assert masters.job == "committed"
     assert masters.state.jobs[JOB].counters == {"m": 12, "r": 2}, "each task counts once"
@@ -200,13 +200,13 @@ def test_large_partition_is_not_straggler(cluster: FakeCluster) -> None:  # noqa
 
 
 def test_stale_or_invalid_speculative_placement_is_skipped(cluster: FakeCluster) -> None:  # noqa: F811
-    """Two attempts on one worker would share its fate, and a finished task needs no attempt."""
+    """Two attempts on one worker would fail together, and a finished task needs no attempt."""
     sessions = start_job(cluster, maps=4, reduces=1)
     here, start = cluster.running("map")[0]
     (there,) = set(sessions) - {here}
     partition = start.attempt.partition
     assert cluster.propose(Speculate([Placement(JOB, MAP, partition, here)])) == 0
-    assert cluster.propose(Speculate([Placement(JOB, REDUCE, 0, there)])) == 0, "it does not run"
+    assert cluster.propose(Speculate([Placement(JOB, REDUCE, 0, there)])) == 0, "the task is not running"
     assert cluster.propose(Speculate([Placement(JOB, MAP, partition, there)] * 2)) == 1
     report(cluster, here, start, 10)
     assert cluster.propose(Speculate([Placement(JOB, MAP, partition, there)])) == 0

@@ -62,7 +62,7 @@ def test_one_tenfold_slower_worker_of_four_adds_little_time(maps: int, reduces: 
     """Without speculation, it would delay both the map and the reduce stage by ten task durations."""
     without = TimedCluster(3).run_for(maps, reduces)
     with_slow = TimedCluster(4, slowdown=10).run_for(maps, reduces)
-    assert with_slow < 1.15 * without, f"{with_slow:.1f} s, {without:.1f} s without it"
+    assert with_slow < 1.15 * without, f"{with_slow:.1f} s with the slow worker, {without:.1f} s without"
 
 
 def test_slow_worker_stays_avoided_for_next_job() -> None:

@@ -35,7 +35,9 @@ def test_small_job_gets_all_data_piggybacked(cluster: FakeCluster) -> None:  # n
     finish_maps(cluster)
     reduces, first = instruction_for(cluster, "reduce")
     assert len(reduces.items) == 2
-    assert reduces.responses == {first: map_outputs(cluster.state, JOB, MAP, 1)}, "once for both"
+    assert reduces.responses == {first: map_outputs(cluster.state, JOB, MAP, 1)}, (
+        "both reduces should share one response"
+    )
     cluster.finish_all("reduce")
     for _ in range(3):  # Commit, assign the publication, and send it.
         cluster.tick()

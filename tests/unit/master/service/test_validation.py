@@ -53,7 +53,7 @@ def test_fuzzed_requests_are_rejected_or_executed() -> None:
     campaign = Campaign(1, validated=True)
     campaign.run(200)
     assert campaign.asked == set(REQUESTS)
-    assert JobState.COMMITTED in campaign.master.state.ended_counts, "the fuzzer does not get deep enough"
+    assert JobState.COMMITTED in campaign.master.state.ended_counts, "the fuzzer never committed a job"
 
 
 def test_fuzzed_commands_can_be_applied() -> None:

@@ -155,7 +155,7 @@ def test_rewritten_split_partition_recomputes_lost_merges(cluster: Splitting) ->
     cluster.held[session].pop(start.token)
     assert cluster.report(session, cluster.result(start)) is Verdict.WON
     cluster.propose(EndSession(SessionId(cluster.job.stages[PARTS].owner[0]), "gone"))
-    assert cluster.job.stages[PARTS].state_of(0) == TaskState.DONE, "nobody needs it"
+    assert cluster.job.stages[PARTS].state_of(0) == TaskState.DONE, "no task needs this output"
     for stage in ("map", "reduce"):
         cluster.end(stage)
     cluster.tick()

@@ -88,7 +88,7 @@ def test_jobs_ahead_are_those_with_most_slots(cluster: FakeCluster) -> None:  # 
     assert job_status(cluster.state, cluster.state.jobs[JOB]).ahead == ()
 
 
-def test_time_left_is_range_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
+def test_eta_is_estimated_once_enough_tasks_have_finished(cluster: FakeCluster) -> None:  # noqa: F811
     """A point estimate that is off by half is worse than none."""
     start_job(cluster, workers=1, maps=40, reduces=0)
     job = cluster.state.jobs[JOB]

@@ -295,7 +295,7 @@ def assert_leads(engine: Engine, voters: set[MemberId]) -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_hub_that_missed_its_promotion_leads(compacted: bool) -> None:
+def test_hub_that_missed_its_promotion_becomes_leader(compacted: bool) -> None:
     group = RaftGroup(4, SMALL_CHUNKS)
     group.elect(M1)
     add_learner(group, M5, {M1, M2, M3, M4, M5})
@@ -306,7 +306,7 @@ def test_hub_that_missed_its_promotion_leads(compacted: bool) -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_hub_that_knows_none_of_its_peers_leads(compacted: bool) -> None:
+def test_hub_with_no_known_peers_becomes_leader(compacted: bool) -> None:
     group = RaftGroup(3, SMALL_CHUNKS)
     group.elect(M1)
     present = {M1, M2}

@@ -157,7 +157,7 @@ def test_crash_at_any_step_of_snapshot_is_recoverable() -> None:
                 assert found.snapshot is not None
                 break
         else:
-            pytest.fail("the steps did not end")
+            pytest.fail("the steps did not finish")
 
 
 @pytest.mark.parametrize("entries", [5, 20])
@@ -193,7 +193,7 @@ def test_snapshot_install_is_atomic_under_crashes(entries: int) -> None:
             if done:
                 break
         else:
-            pytest.fail("the steps did not end")
+            pytest.fail("the steps did not finish")
 
 
 def test_gap_between_snapshot_and_log_is_rejected() -> None:

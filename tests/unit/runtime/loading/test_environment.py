@@ -35,7 +35,7 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
         (["-r loop.txt"], "levels of -r includes"),
     ],
 )
-def test_uninstallable_requirements_are_rejected(
+def test_requirements_that_cannot_be_installed_are_rejected(
     lines: str | list[str], line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They are rejected before submission."""

@@ -25,7 +25,7 @@ def test_only_names_in_lookups_are_shipped(caplog: pytest.LogCaptureFixture) -> 
     assert not caplog.messages
 
 
-def test_computed_name_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_computed_name_triggers_warning(caplog: pytest.LogCaptureFixture) -> None:
     assert read_variables([lambda name: os.getenv(name)]) == {}  # noqa: PLW0108 - the lookup must be in this function
     assert "not sent to workers" in caplog.text and "BY_GET" in caplog.text
 
@@ -35,7 +35,7 @@ def test_nothing_is_shipped_if_the_initial_environment_is_unknown(monkeypatch: p
     assert read_variables([lambda: os.getenv("PASSWORD")]) == {}
 
 
-def test_missing_locale_is_a_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_locale_triggers_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("jobrunner.runtime.loading.importing.import_warnings", {})
     apply_settings({"locale": {"LC_TIME": "xx_XX.UTF-8"}})
     assert "locale xx_XX.UTF-8 is not installed" in capsys.readouterr().err

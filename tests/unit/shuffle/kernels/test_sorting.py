@@ -72,7 +72,7 @@ def test_values_move_with_their_keys(count: int) -> None:
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.binary(min_size=3, max_size=3) | st.binary(max_size=4), max_size=40), st.integers(1, 7))
-def test_fixed_and_variable_width_rows_are_gathered_alike(keys: list[bytes], start: int) -> None:
+def test_gather_matches_for_fixed_and_variable_width_rows(keys: list[bytes], start: int) -> None:
     """Fixed-width rows are gathered as a matrix, which must respect the slice offset."""
     for some in (keys, [key for key in keys if len(key) == 3]):
         rows = make_rows(pa.array(some, pa.binary()), pa.array(some, pa.binary())).slice(start)

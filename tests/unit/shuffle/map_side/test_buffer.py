@@ -1,4 +1,4 @@
-"""Pair buffers: whichever loop reads a pair, it is stored as it was yielded."""
+"""Pair buffers: every read loop captures a pair at the time it is yielded."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -81,7 +81,7 @@ def test_unpicklable_key_is_replaced_by_its_builtin_value() -> None:
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
 @pytest.mark.parametrize("pair", [("a", 1), (1, 1), ("a", [1])])
-def test_pair_lookalike_is_rejected(item: Any, place: int, pair: Any) -> None:
+def test_pair_like_object_is_rejected(item: Any, place: int, pair: Any) -> None:
     """Any two-item iterable that ends in 1 unpacks like a pair."""
     given = [pair] * 3
     given.insert(place, item)
@@ -90,7 +90,7 @@ def test_pair_lookalike_is_rejected(item: Any, place: int, pair: Any) -> None:
             consume(given)
 
 
-def test_list_reused_as_pair_is_read_at_once_or_rejected() -> None:
+def test_list_reused_as_pair_is_read_immediately_or_rejected() -> None:
     """Otherwise all pairs of a chunk would equal the last one."""
     pair = ["k", 0]
 

@@ -84,7 +84,7 @@ def test_prestarted_slots_run_first_attempts() -> None:
     """Otherwise a small job would wait for forks after its setup."""
     worker, item = Worker(slots=3), start(1)
     assert worker.core.expect(JOB, 2) == [todo.StartSlot(1, JOB), todo.StartSlot(2, JOB)]
-    assert worker.core.expect(JOB, 2) == [], "they are there"
+    assert worker.core.expect(JOB, 2) == [], "the slots are already started"
     assert worker.run(item) == [todo.RunAttempt(1, item)]
 
 

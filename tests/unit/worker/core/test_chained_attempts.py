@@ -88,7 +88,7 @@ def test_reports_of_chain_are_batched() -> None:
     assert len(worker.core.reports(10)) == 4
 
 
-def test_only_cleanup_report_may_wait_for_next_job() -> None:
+def test_only_cleanup_report_may_be_deferred_until_next_job() -> None:
     """It can be batched with the next tiny job's report. `jobrunner run` has no next job and waits for it."""
     shared = Hash("code")
     for kind, owner, delay_s in (

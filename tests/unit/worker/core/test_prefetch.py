@@ -38,7 +38,7 @@ def test_short_maps_are_prefetched_evenly() -> None:
     assert phases(worker, items) == [Phase.RUNNING] * 2 + [Phase.PREFETCHED] * 4
     for _ in range(3):
         worker.core.ended(map_done(items.pop(0)), run_us=QUICK_US)
-    assert phases(worker, items).count(Phase.RUNNING) == 2, "the next of each slot runs now"
+    assert phases(worker, items).count(Phase.RUNNING) == 2, "each slot should have started its next attempt"
 
 
 def test_prefetched_work_per_slot_is_bounded() -> None:
@@ -55,7 +55,7 @@ def test_occasional_slow_attempts_do_not_disable_prefetching() -> None:
     assert policy.waiting_max(item) >= QUEUE_US // (2 * QUICK_US)
     for _ in range(30):
         policy.record(item, 2 * SHORT_US)
-    assert policy.waiting_max(item) == 0, "all take long now"
+    assert policy.waiting_max(item) == 0, "all attempts are now slow"
 
 
 def test_long_attempts_and_reduces_are_not_prefetched() -> None:
@@ -92,12 +92,12 @@ def test_attempts_behind_slow_attempt_are_recalled() -> None:
     worker, items = busy(2)
     assert worker.core.tick(100.1) == []
     assert worker.core.tick(100.2) == [todo.Recall(1)]
-    assert worker.core.tick(100.3) == [], "asked once"
+    assert worker.core.tick(100.3) == [], "the recall must be sent only once"
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == []
     assert phases(worker, items) == [Phase.RUNNING, Phase.READY, Phase.READY]
     late = start(20)
     worker.run(late)
-    assert worker.core.phase(late.attempt) is Phase.READY, "nothing more is sent to it meanwhile"
+    assert worker.core.phase(late.attempt) is Phase.READY, "nothing may be sent to a slot during a recall"
     assert worker.core.ended(map_done(items[0]), run_us=QUICK_US)[0] == todo.RunAttempt(1, items[1])
 
 
@@ -190,10 +190,10 @@ def test_session_expiry_recalls_attempts_and_kills_slot() -> None:
     assert worker.core.held() == []
 
 
-def test_spent_slot_is_not_reused() -> None:
+def test_exhausted_slot_is_not_reused() -> None:
     """The next attempt would inherit the previous one's state. Prefetched attempts have not started there."""
     worker, items = busy(2)
     actions = worker.core.ended(map_done(items[0]), run_us=QUICK_US, spent=True)
     assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [item.token for item in items[1:]])) == ["StartSlot", "RunAttempt"]
-    assert phases(worker, items[1:]) == [Phase.RUNNING, Phase.READY], "nothing is prefetched any more"
+    assert phases(worker, items[1:]) == [Phase.RUNNING, Phase.READY], "prefetching should be disabled"

@@ -333,7 +333,9 @@ def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, fork_s
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             waits = pool._SPARE_SLOT_S == 0
-            waiting = await until(lambda: len(found := children(fork_server.pid)) > waits and found, "what waits")
+            waiting = await until(
+                lambda: len(found := children(fork_server.pid)) > waits and found, "the spare processes"
+            )
             step = StepCode(ByName("loud_jobs"), meet)
             job = cluster.job(step, ["a\nb\n"], reducers=2, sys_path=[str(tmp_path)])
             await cluster.master.do(job, TaskKind.SETUP)
@@ -373,11 +375,11 @@ def test_tiny_jobs_with_same_code_share_slot(
                     await cluster.master.do(job, kind)
                 found.append(sealed_text(job, await cluster.master.do(job, TaskKind.REDUCE)).split())
                 cluster.master.instruct(Forget(job.id))
-                await until(lambda: not cluster.agent._core.jobs(), "the end of the job")
+                await until(lambda: not cluster.agent._core.jobs(), "the job to finish")
             assert [name for name, _ in found] == (["one", "two", "three"] if shared else ["pid"] * 3)
             pids = {int(pid) for _, pid in found}
             assert len(pids) == (1 if shared else 3)
-            await until(lambda: not cluster.agent._pool.owners(), "the end of the unused slot")
+            await until(lambda: not cluster.agent._pool.owners(), "the unused slot to exit")
 
     asyncio.run(main())
 
@@ -427,7 +429,7 @@ class ByName:
         self._module = module
 
     def __call__(self, line: str) -> Any:
-        raise AssertionError("never called under this name")
+        raise AssertionError("must not be called")
 
     def __reduce__(self) -> Any:
         return words_of, (self._module,)
@@ -469,8 +471,8 @@ def test_stopped_attempt_is_killed_with_its_children(tmp_path: Path, fork_server
             pids = await _pids(tmp_path / "pids")
             assert all(alive(pid) for pid in pids)
             cluster.master.instruct(Stop(start.token, EndCause.SUPERSEDED))
-            await until(lambda: not any(alive(pid) for pid in pids), "the end of the slot and its child")
-            await until(lambda: cluster.master.beats[-1].held == [], "a beat without the attempt")
+            await until(lambda: not any(alive(pid) for pid in pids), "the slot and its child to exit")
+            await until(lambda: cluster.master.beats[-1].held == [], "a heartbeat without the attempt")
             assert cluster.master.ended == []
 
     asyncio.run(main())
@@ -495,12 +497,12 @@ def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, f
             await master.do(job, TaskKind.MAP)
             master.heartbeat_ms = 60_000
             beats = len(master.beats)
-            await until(lambda: len(master.beats) > beats, "the last regular beat")
+            await until(lambda: len(master.beats) > beats, "the last regular heartbeat")
             start = job.start(master.token(), TaskKind.REDUCE, 0, version=1)
             master.instruct(start)
             await until(reading.exists, "a reduce that has all its input")
             master.instruct(wants_heartbeat=True)
-            await until(lambda: any(held.ready for held in master.beats[-1].held), "a beat with a ready reduce")
+            await until(lambda: any(held.ready for held in master.beats[-1].held), "a heartbeat with a ready reduce")
             assert [held.token for held in master.beats[-1].held] == [start.token]
 
     asyncio.run(main())
@@ -592,7 +594,7 @@ def test_job_that_finished_while_worker_was_lost_is_forgotten(
             await master.do(job, TaskKind.MAP)
             master.keep, master.session_over = keep, True
             beats = len(master.beats)
-            await until(lambda: master.offered and len(master.beats) > beats, "a beat of the new session")
+            await until(lambda: master.offered and len(master.beats) > beats, "a heartbeat of the new session")
             assert (tmp_path / "worker-1" / "blocks" / job.id).exists() is keep
             assert (job.id in cluster.agent._pool.owners()) is keep
 
@@ -610,7 +612,7 @@ def test_blobs_of_setup_only_job_are_deleted_after_session_expiry(
             await master.do(cluster.job(StepCode(words, Sum()), ["a\n"]), TaskKind.SETUP)
             await until(lambda: len(list(blobs.iterdir())) == 2, "its plan and code")
             master.session_over = True
-            await until(lambda: not list(blobs.iterdir()), "the end of its blobs")
+            await until(lambda: not list(blobs.iterdir()), "its blobs to be deleted")
 
     asyncio.run(main())
 
@@ -624,7 +626,7 @@ def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, fork_server: 
             start = job.start(cluster.master.token(), TaskKind.MAP)
             cluster.master.instruct(start)
             cluster.master.mute = True
-            await until(lambda: cluster.agent._core.reports(1), "the attempt's end")
+            await until(lambda: cluster.agent._core.reports(1), "the attempt to finish")
             assert cluster.master.ended == []
             cluster.master.mute = False
             assert isinstance(await cluster.master.end_of(start), MapDone)
@@ -671,7 +673,7 @@ def test_loser_files_are_deleted_and_winner_files_kept(tmp_path: Path, fork_serv
             master.verdict = lambda _: Verdict.LOST
             loser = await master.do(job, TaskKind.MAP, attempt=1)
             folder = job.output.parent / f".{job.output.name}.jr-{job.id}" / "attempts"
-            await until(lambda: not (folder / f"0-1-{loser.token}").exists(), "the loser's files to go")
+            await until(lambda: not (folder / f"0-1-{loser.token}").exists(), "the loser's files to be deleted")
             assert sealed_text(job, winner) == "a\t1\nb\t1\n"
 
     asyncio.run(main())
@@ -739,7 +741,7 @@ def test_late_setup_leaves_no_staging_directory(
             cluster.master.verdict, cluster.master.cleaned_up = (lambda _: Verdict.GONE), cleaned_up
             await cluster.master.do(job, TaskKind.SETUP)
             stage = job.output.parent / f".{job.output.name}.jr-{job.id}"
-            await until(lambda: cluster.master.asked_jobs, "a question about the job")
-            await until(lambda: stage.exists() is stays, "the stage to go or stay")
+            await until(lambda: cluster.master.asked_jobs, "a request for the job")
+            await until(lambda: stage.exists() is stays, "cleanup of the staging directory")
 
     asyncio.run(main())

@@ -47,7 +47,7 @@ class Worker:
             master = FakeMaster()
             await master.start(self.socket)
             try:
-                await until(lambda: master.beats, "the first beat")
+                await until(lambda: master.beats, "the first heartbeat")
                 await test(master)
             finally:
                 await master.server.stop()
@@ -70,7 +70,7 @@ class Worker:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             return bool(pid)
 
-        await until(ended, "the worker's end")
+        await until(ended, "the worker to exit")
         return os.waitstatus_to_exitcode(status)
 
 
@@ -107,7 +107,7 @@ def test_agent_death_kills_all_worker_processes(worker: Worker) -> None:
         assert all(alive(pid) for pid in pids)
         os.kill(worker.pid, signal.SIGKILL)
         assert await worker.end() == -signal.SIGKILL
-        await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "the end of all processes")
+        await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "all processes to exit")
 
     worker.run(test)
 
@@ -119,7 +119,7 @@ def test_sigterm_leaves_no_processes_and_exits_with_0(worker: Worker) -> None:
         pids = await start_endless(master, worker.root)
         os.kill(worker.pid, signal.SIGTERM)
         assert await worker.end() == 0
-        await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "the end of all processes")
+        await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "all processes to exit")
 
     worker.run(test)
 
@@ -132,7 +132,7 @@ def test_worker_exits_when_base_fork_server_dies(worker: Worker) -> None:
         os.kill(worker.fork_server, signal.SIGKILL)
         assert await worker.end() == 1
         slot, fork_server, child, stray = pids
-        await until(lambda: not any(alive(pid) for pid in (slot, fork_server)), "the end of slots")
+        await until(lambda: not any(alive(pid) for pid in (slot, fork_server)), "the slots to exit")
         for pid in (child, stray):
             if alive(pid):
                 os.kill(pid, signal.SIGKILL)
@@ -150,7 +150,7 @@ def test_resumed_worker_learns_that_session_expired(worker: Worker) -> None:
         os.kill(worker.pid, signal.SIGCONT)
         await until(lambda: len(master.registered) == 2, "a new registration")
         slot, _, child, stray = pids
-        await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "the end of the attempt's processes")
+        await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "the attempt's processes to exit")
         job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"]))
         assert isinstance(await master.do(job, TaskKind.MAP), MapDone)
 
@@ -163,8 +163,8 @@ def test_job_fork_server_death_fails_attempts_and_is_recovered(worker: Worker) -
     async def test(master: FakeMaster) -> None:
         slot, fork_server, child, stray = await start_endless(master, worker.root, maps=2)
         os.kill(fork_server, signal.SIGKILL)
-        await until(lambda: master.ended, "the attempt's end")
-        await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "the end of what it had forked")
+        await until(lambda: master.ended, "the attempt to finish")
+        await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "its children to exit")
         job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"]))
         assert isinstance(await master.do(job, TaskKind.MAP), MapDone)
 
@@ -190,7 +190,7 @@ def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
         )
         for pid in waiting:
             os.kill(pid, signal.SIGKILL)
-        await until(lambda: not any(map(alive, waiting)), "its end")
+        await until(lambda: not any(map(alive, waiting)), "the killed processes to exit")
         job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"] * 2))
         await master.do(job, TaskKind.MAP)  # The import may fail if the agent has not noticed yet.
         assert isinstance(await master.do(job, TaskKind.MAP, 1), MapDone)

@@ -69,7 +69,7 @@ def test_overlay_fails_check_unless_submitter_also_uses_it(
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
-def test_hung_mount_is_temporary_denial(
+def test_hung_mount_causes_temporary_denial(
     plan: JobPlan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
 ) -> None:
     point = tmp_path / ("elsewhere" if is_linked else "a")
@@ -85,7 +85,7 @@ def test_hung_mount_is_temporary_denial(
     assert (denial.path, denial.kind) == (1, DenialKind.TEMPORARY) and "no response" in denial.reason
 
 
-def test_failure_is_denial_only_if_task_path_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
+def test_failure_counts_as_denial_only_if_task_path_is_inaccessible(plan: JobPlan, tmp_path: Path) -> None:
     full, reduce = OSError(errno.ENOSPC, "No space left"), start_of(plan, TaskKind.REDUCE)
     assert (
         commit_task.explain_failure(start_of(plan), plan, full) == commit_task.explain_failure(reduce, plan, full) == ()

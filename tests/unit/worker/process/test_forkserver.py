@@ -38,7 +38,7 @@ def forked(life):
     assert os.waitpid(pid, 0)[1] == 0
 
 def fork_server():
-    pipes = [os.pipe() for _ in range(4)]  # Take the numbers that closing has made free.
+    pipes = [os.pipe() for _ in range(4)]  # Reuse the descriptor numbers that were just closed.
     before = [os.fstat(fd).st_ino for pipe in pipes for fd in pipe]
     pid = os.fork()
     if pid == 0:
@@ -79,7 +79,7 @@ def test_fork_failure_is_reported_and_fork_server_survives(monkeypatch: pytest.M
         assert told.receive_one() == ipc.ChildExited(
             7, 1, 0, "no process could be started: [Errno 11] Resource temporarily unavailable"
         )
-    assert os.read(read, 1) == b"", "the agent sees the end of what the child would have written"
+    assert os.read(read, 1) == b"", "the agent should see EOF on the child's pipe"
     os.close(read)
     theirs.close()
 
