@@ -77,7 +77,7 @@ def python_values(column: Any) -> list[Any]:
 
 
 def _moments(column: Any) -> list[Any] | None:
-    """Convert dates or timestamps as `to_pylist` does, which is 20 times slower. Return None to leave them to it."""
+    """Convert dates or timestamps as `to_pylist` does, which is 20 times slower. Return None to fall back to it."""
     kind = column.type
     is_date = pa.types.is_date32(kind)
     if not (is_date or pa.types.is_timestamp(kind)) or column.null_count == len(column):

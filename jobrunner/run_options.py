@@ -41,7 +41,7 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 class Option(msgspec.Struct, frozen=True):
-    """The declaration of one option. `help` must suit Python, the command line and REST."""
+    """The declaration of one option. `help` is shared by Python, the command line and REST."""
 
     kind: Kind
     help: str
@@ -59,7 +59,7 @@ class Option(msgspec.Struct, frozen=True):
 
 
 def typed(json_type: Any, allowed: str, metavar: str = "") -> Kind:
-    """Return the kind of the values that have a msgspec type. `allowed` describes them in error messages."""
+    """Return the value kind for a msgspec type. `allowed` describes them in error messages."""
 
     def parse(name: str, value: object) -> object:
         try:
@@ -251,7 +251,7 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
 
 
 def select_options(group: type[Group], given: Mapping[str, object]) -> Group:
-    """Return those of the given options that belong to `group`."""
+    """Return the given options that belong to `group`."""
     return cast(Group, {name: value for name, value in given.items() if name in declared(group)})
 
 

@@ -32,7 +32,7 @@ from jobrunner.spec.job import StageNode
 
 
 class _Stage(msgspec.Struct, frozen=True):
-    """A stage as the front end declared it. The `step` of a reduce stage has a placeholder as its map function."""
+    """A stage as declared by the front end. The `step` of a reduce stage has a placeholder as its map function."""
 
     step: Step
     parents: tuple[str, ...]
@@ -155,5 +155,5 @@ class _Compiler:
         return name
 
     def _copy(self, name: str) -> str:
-        """Add a stage that passes on the pairs of another one unchanged, and return its name."""
+        """Add a stage that forwards the pairs of another one unchanged, and return its name."""
         return self._add_map(f"{name[:27]}.{len(self.nodes)}", _Stage(Step(map=forward), (name,), ()))

@@ -1,4 +1,4 @@
-"""Job: a job definition that can run itself."""
+"""Job: a job definition with a `run` method."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Unpack

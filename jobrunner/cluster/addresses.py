@@ -5,7 +5,7 @@ Without a bind address, the advertised host determines where a daemon listens:
     an IP address, or localhost              that address
     a name with one address on this machine  that address
     a name with several, or a loopback one   all interfaces. Debian maps a machine's own name to 127.0.1.1, while other
-                                             machines resolve it to an address that this one cannot check up.
+                                             machines resolve it to an address that this one cannot look up.
     a name with none                         wait, because DNS may be late or out of date at boot
 
 Any host other than a literal loopback address requires TLS, so a cluster without TLS listens only on loopback.

@@ -50,7 +50,7 @@ if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenan
 
 
 class OutputRequest(msgspec.Struct, frozen=True):
-    """The output that a job asks for. `url` is as the user gave it, and `inputs` are paths, globs and URLs."""
+    """A job's requested output. `url` is the user's original string, and `inputs` are paths, globs and URLs."""
 
     url: str
     if_exists: IfExists
@@ -359,7 +359,7 @@ class RenameCommitter(DirectoryCommitter):
 
 
 class ObjectStoreCommitter(OutputCommitter):
-    """A committer that releases staged files and then writes the manifest. It uses the store's best way to release."""
+    """A committer that releases staged files and then writes the manifest. It uses the store's best release method."""
 
     def __init__(
         self, plan: CommitPlan, *, store: ObjectStore | None = None, sleep: Callable[[float], None] = time.sleep

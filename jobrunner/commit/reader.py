@@ -301,7 +301,7 @@ def _names_in(path: str) -> list[str]:
 
 
 def _manifest_problems(manifest: Manifest) -> Iterator[str]:
-    """Yield a problem for each partition with several winners or no part, and for each duplicate name."""
+    """Yield a problem for each partition with multiple winners or no part, and for each duplicate name."""
     winners: dict[int, set[tuple[int, int]]] = {}
     for part in manifest.all_parts:
         winners.setdefault(part.partition, set()).add((part.attempt, part.token))

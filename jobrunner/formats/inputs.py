@@ -249,7 +249,7 @@ class SeekingFormat(FileInputFormat):
 
 
 def sample_of(items: Sequence[T]) -> Sequence[T]:
-    """Return as many evenly spaced items as the submitter may open."""
+    """Return evenly spaced items, up to the submitter's limit on opened files."""
     return items[:: -(-len(items) // _SAMPLE_MAX) or 1]
 
 
@@ -440,7 +440,7 @@ def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name:
 
 
 class _WatchedFile(io.RawIOBase):
-    """A file that remembers its first error, so that a format cannot mistake the error for the end of the file."""
+    """A file that records its first error, so that a format cannot mistake the error for the end of the file."""
 
     def __init__(self, file: BinaryIO, *, is_seekable: bool) -> None:
         self.error: Exception | None = None

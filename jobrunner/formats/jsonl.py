@@ -130,7 +130,7 @@ def _decode_lines(data: bytes) -> list[Any]:
     """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
 
     msgspec's `decode_lines` also accepts values that span or share lines. No value contains "}" followed by "{", so
-    none spans a newline between those. If all newlines are such, the number of values shows whether any share a line.
+    none spans a newline between those. If that holds for all newlines, the value count reveals shared lines.
     """
     codes = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(codes[:-1] == ord("\n"))

@@ -42,7 +42,7 @@ from jobrunner.storage.filesystem import read_exactly
 from jobrunner.storage.urls import shown_url
 
 BLOCK_BYTES = 1 << 20
-LIST_BYTES = 1 << 16  # The records made from this much text are still in the CPU cache when they are mapped.
+LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
 
 SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
 
@@ -59,7 +59,7 @@ class LineFormat(FileInputFormat):
 
     @property
     def allows_splits(self) -> bool:
-        """False if an option demands that every file is read whole."""
+        """False if an option requires every file to be read whole."""
         return True
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:

@@ -253,7 +253,7 @@ def _open_writer(format: OutputFormat, sink: _Sink, schema: str) -> tuple[PartWr
 
 
 def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
-    """Make any wrapper that a released writer left open write its buffer. Most have done so in their finalizers."""
+    """Flush any wrapper that a released writer left open. Most have done so in their finalizers."""
     if stream() is not None:
         gc.collect()
     if (alive := stream()) is not None:
@@ -264,7 +264,7 @@ def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
 
 
 class _Sink:
-    """The destination of a stream. It remembers the first error, in case the writer ignores it."""
+    """The destination of a stream. It records the first error, in case the writer ignores it."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.bytes = self.late_bytes = 0

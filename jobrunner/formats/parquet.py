@@ -35,7 +35,7 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.partition_columns import file_columns
 
 BATCH_ROWS = 1 << 17
-_LIST_ROWS = 1 << 10  # This many dicts are still in the CPU cache when they are mapped.
+_LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
 _HELP = "Parquet(nanoseconds='drop') truncates such times, Parquet(columns=...) omits columns"
 _DUPLICATE_HELP = "rename one, omit both with Parquet(columns=...), or read them by position in a @batch function"
 

@@ -39,7 +39,7 @@ BUILT_IN = {
 ENTRY_POINT_GROUP = "jobrunner.formats"
 
 _NAMES = {path: name for name, path in BUILT_IN.items()}
-_UNNAMED = "class:"  # Prefix of a class name that is recorded for people to read, and is never imported.
+_UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
 _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
 # For manifests from before formats were recorded, and for the files of bad records.
 _BY_EXTENSION = {".csv": "csv", ".jsonl": "jsonl", ".parquet": "parquet", ".arrow": "arrow", ".bin": "records"}

@@ -167,7 +167,7 @@ class LinesWriter(ChunkedWriter):
     """A writer of one line per pair: the key followed by the value, without a separator."""
 
     def close(self) -> FileStats:
-        return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader takes the lines for pairs.
+        return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader mistakes the lines for pairs.
 
     def _form(self, key: Any, value: Any) -> bytes:
         line = as_bytes(key) + as_bytes(value)
@@ -230,7 +230,7 @@ class _TextColumn:
 
 
 def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
-    """Take a chunk of pairs, which is shorter if they are large. Raises BadOutput."""
+    """Consume a chunk of pairs, or fewer if they are large. Raises BadOutput."""
     keys, values, scalars = _TextColumn(), _TextColumn(), object_reuse.IMMUTABLE
     key_list, value_list, step = keys.values, values.values, object_reuse.SIZE_CHECK_PAIRS
     for end in range(step, CHUNK_PAIRS, step):
@@ -350,7 +350,7 @@ def json_default(value: Any) -> Any:
 
 
 def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
-    """Return a function like `json.dumps`, which spends most of its time on a small value in creating a C encoder.
+    """Return a function like `json.dumps`, which for small values spends most of its time creating a C encoder.
 
     That encoder is undocumented, so `json.dumps` takes over after any error.
     """

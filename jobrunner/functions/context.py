@@ -211,7 +211,7 @@ def task() -> Task:
 
 
 def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
-    """Return all pairs of a stage from which the current stage has a broadcast edge. Each call starts again.
+    """Return all pairs of a stage from which the current stage has a broadcast edge. Each call starts over.
 
     Pairs are ordered by the task that emitted them, then by key. Raise Fatal if there is no such edge.
     """

@@ -2,7 +2,7 @@
 
     encoded key = tag (1 byte) + body       tag order: None, number, str, bytes, date, naive and aware datetime, tuple
 
-Grouping, sorting and hashing use these bytes. Two keys are equal if they are one key in a dict, or if both are NaN:
+Grouping, sorting and hashing use these bytes. Two keys are equal if a dict treats them as equal, or if both are NaN:
 
 - Numbers (bool, int, float, Decimal, Fraction) compare by exact value, across types. NaN sorts after infinity.
 - str compares by code point, including lone surrogates, and bytes bytewise.
@@ -54,7 +54,7 @@ _EPOCH, _UTC_EPOCH = datetime(1, 1, 1), datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
-_FEW_KEYS = 32  # Fewer keys are encoded one by one, which avoids the fixed cost of array operations.
+_FEW_KEYS = 32  # Below this count, keys are encoded individually to avoid the fixed cost of array operations.
 
 
 class UnsupportedKey(TaskError):
@@ -128,7 +128,7 @@ def _encode_fraction(numerator: int, denominator: int) -> bytes:
     """Encode a ratio between 0 and 1 as its first 64 bits, followed by the remainder if there is one.
 
     The remainder is a continued fraction 1 / (a + 1 / (b + ...)). It falls as `a` grows and rises as `b` does, so every
-    other term is complemented. The end marker stands for an infinite term.
+    other term is complemented. The end marker represents an infinite term.
     Source: Matula, Kornerup, An order preserving finite binary encoding of the rationals, 1983.
     """
     bits, rest = divmod(numerator << 64, denominator)
@@ -214,7 +214,7 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
 
 
 def normalize_key(key: Any) -> Any:
-    """Return the one value that stands for all keys equal to `key`. Raises UnsupportedKey.
+    """Return the canonical representative of all keys equal to `key`. Raises UnsupportedKey.
 
     It consists of built-in types. A number becomes the first of int, float and Fraction that is exact, and an aware
     datetime is converted to UTC.
@@ -253,7 +253,7 @@ def _in_utc(key: datetime) -> datetime:
 def has_native_order(keys: Sequence[Any]) -> bool:
     """Return True if Python's `<` either sorts these keys as their encodings sort, or raises TypeError.
 
-    That is not so with NaNs, or with types that are not keys, such as sets.
+    This does not hold for NaNs, or for types that are not keys, such as sets.
     """
     while keys:
         kinds = set(map(type, keys))
@@ -438,7 +438,7 @@ def decode_keys(column: Any) -> list[Any]:
     tag = tags[:1].tobytes() if (tags == tags[0]).all() else b""
     if tag == _STR and len(texts := str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)) == count:
         return texts
-    if tag == _NUMBER and len(raw) == 10 * count:  # Larger ints are longer.
+    if tag == _NUMBER and len(raw) == 10 * count:  # Larger ints have longer encodings.
         words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_TOP)
         return words.view(np.int64).tolist()  # type: ignore[no-any-return]
     if tag == _NONE:

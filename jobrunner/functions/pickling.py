@@ -104,7 +104,7 @@ class RowPickler:
         self._pickler.dispatch_table = _dispatch_table()
 
     def dump(self, value: Any) -> bytes:
-        """Return the row for a value as it is now."""
+        """Return the row for a snapshot of a value."""
         pickler, written = self._pickler, self._written
         pickler.memo = self._memo
         try:
@@ -118,7 +118,7 @@ class RowPickler:
         return self._take_written()[:-1]
 
     def dump_immutable(self, values: Sequence[Any]) -> list[bytes]:
-        """Return a row for each value. References within a value are not preserved, which mutable parts would show."""
+        """Return a row for each value. Shared references are not preserved, so values must be immutable."""
         separated = [_SEPARATOR] * (2 * len(values) + 1)
         separated[1::2] = values
         self._pickler.memo, self._pickler.fast = self._memo, True

@@ -188,7 +188,7 @@ class JobPlan(CommitPlan, frozen=True):
         return self.outputs.get(self.stage(attempt.stage).output, self.output)
 
     def output_partition(self, attempt: AttemptId) -> int:
-        """Return the job-wide partition number by which the committer knows an attempt of a final stage."""
+        """Return the job-wide partition number that the committer uses for an attempt of a final stage."""
         return self.stage(attempt.stage).first_partition + attempt.partition
 
 

@@ -359,7 +359,7 @@ class JobStatus(Message, frozen=True, omit_defaults=True, rename={"resources": "
 
     @property
     def commit_lacks_lock(self) -> bool:
-        """Return whether the job is committing without its lock. Such a job can still be killed."""
+        """Return whether the job is committing without holding its lock. Such a job can still be killed."""
         return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
 
 

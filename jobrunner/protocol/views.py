@@ -109,7 +109,7 @@ class ExternalLockView(View, frozen=True):
     """A job's lock in ZooKeeper, etcd or Consul, which excludes cooperating tools from its output.
 
     `service` is the lock service's URL. `state` is "waiting", "held" or "in doubt". `since` is when the job acquired
-    the lock, or since when it has lacked it.
+    the lock, or when it started waiting for it.
     """
 
     name: str

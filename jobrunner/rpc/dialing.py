@@ -29,7 +29,7 @@ OnConnection = Callable[[Connection], None]
 _CLOSE_S = 0.1  # Timeout for the closing handshake after a rejected frame.
 _CHUNK_BYTES = 65_536
 
-# Collects the HTTP responses during `ws_connect`. A request trace is aiohttp's only public way to the transport.
+# Collects the HTTP responses during `ws_connect`. Only a request trace exposes aiohttp's transport publicly.
 _upgrade_responses: ContextVar[list[aiohttp.ClientResponse]] = ContextVar("upgrade_responses")
 
 

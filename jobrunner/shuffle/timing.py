@@ -66,7 +66,7 @@ def phase(name: str) -> Iterator[None]:
 
 
 def phased(name: str, batches: Iterable[Any]) -> Iterator[Any]:
-    """Pass batches through, attributing the time spent producing each one to this phase."""
+    """Forward batches, attributing the time spent producing each one to this phase."""
     source = iter(batches)
     while True:
         before = stopwatch.switch(name)

@@ -55,7 +55,7 @@ class InputSpec(msgspec.Struct, frozen=True):
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's stages, inputs and output. Create it with `job_spec`, which validates all fields but formats."""
+    """A job's stages, inputs and output. Create it with `job_spec`, which validates all fields except formats."""
 
     job: JobId
     name: Annotated[str, Meta(min_length=1, max_length=200, pattern=r"^[^\x00-\x1f\x7f]*\Z")]

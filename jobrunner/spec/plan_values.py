@@ -33,7 +33,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True):
     etag: str = ""
     source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
     link: str = ""  # The symlinked path under which the file was listed, if its partition columns differ.
-    split: builtins.bytes | None = None  # If set, this is no file but an opaque split, and `url` is its name.
+    split: builtins.bytes | None = None  # If set, this is an opaque split rather than a file, and `url` is its name.
     # A compressed file that several tasks read: their number, and the estimated size of the decompressed text. Each
     # reads the part of the text that is proportional to its byte range, and the last one reads to the end.
     ranges: int = 0

@@ -47,7 +47,7 @@ def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
 
 
 def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
-    """Return False only if an absolute path traverses nothing but local disks. Never touches other mounts."""
+    """Return False only if an absolute path traverses only local disks. Never touches other mounts."""
     for prefix in accumulate(path.split("/"), "{}/{}".format):
         if (prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS) or os.path.islink(prefix):
             return True

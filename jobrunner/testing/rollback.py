@@ -1,4 +1,4 @@
-"""Undoes what a task has changed in the objects that a job's functions can reach.
+"""Rollback of a task's changes to the objects that a job's functions can reach.
 
 On a cluster, each task starts from the state at submission, because it runs in its own fork. `run_inline` has only one
 process, so it saves a shallow copy of each mutable object and writes the copy back after each task. Objects are
@@ -31,7 +31,7 @@ _CONTAINERS = (OrderedDict, dict, list, deque, set)
 
 
 class Checkpoint:
-    """The current state of all that the functions in `snapshot` can reach, except the internals of library objects."""
+    """The state of everything that the functions in `snapshot` can reach, except the internals of library objects."""
 
     def __init__(self, snapshot: JobSnapshot) -> None:
         self._snapshot = snapshot
@@ -98,7 +98,7 @@ class Checkpoint:
         return value if kind in (tuple, frozenset) or (issubclass(kind, tuple) and self._is_transparent(kind)) else ()
 
     def _is_transparent(self, kind: type) -> bool:
-        """Return whether the class is the job's, or only holds the job's data. Others may have invariants."""
+        """Return whether the class belongs to the job or is a plain container. Others may have invariants."""
         package = kind.__module__.partition(".")[0]
         return self._snapshot.is_own(kind.__module__) or package in {*CONTAINER_MODULES, "abc", "jobrunner", "typing"}
 

@@ -162,7 +162,7 @@ class App:
 
     @asynccontextmanager
     async def _acquire_permit(self) -> AsyncIterator[None]:
-        """Wait for a place under the concurrency limit. Raises Unavailable on timeout."""
+        """Acquire a permit under the concurrency limit. Raises Unavailable on timeout."""
         try:
             async with asyncio.timeout(_BUSY_S):
                 await self._busy.acquire()

@@ -394,7 +394,7 @@ class Controller:
     def _movable(self, state: MasterState, next: JobRecord | None) -> list[Token]:
         """Return attempts queued behind a long one, up to the number of free slots on other workers.
 
-        If it is the turn of another job, `next`, return all of them so that they do not take the next free slot.
+        If the job `next` is due a slot, return all of them so that they do not take the next free one.
         """
         if not self._crowded:
             return []

@@ -332,7 +332,7 @@ class Placer:
                 self._fitting.hold(HeldWorker(id, name, partition), resources, most, barred)
                 holds = True
             if resources == job.submit.resources and not others_may_differ(job, tasks.stage, partition):
-                return 0  # No other task needs less.
+                return 0  # No other task has a smaller request.
             tasks.passed += 1
         return 0
 

@@ -1,4 +1,4 @@
-"""The leader's glue between the replicated state and external services: notification sinks and lock services."""
+"""The leader's adapter between the replicated state and external services: notification sinks and lock services."""
 
 import asyncio
 import logging

@@ -264,7 +264,7 @@ class AssignmentIndex:
             self.slots.add(next_submit, slots)
 
     def _hand_over_slots(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
-        """Hand the slots to the next attempt if job and size match, so no count changes. Otherwise return False."""
+        """Transfer the slots to the next attempt if job and size match, so no count changes. Otherwise return False."""
         token = next(iter(waiting))
         if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
             return False
@@ -366,7 +366,7 @@ class BlobTable:
 
 
 def setup_queue_of(job: JobRecord) -> Line:
-    """Return the FIFO line in which a job waits for setup."""
+    """Return the FIFO queue ("line") in which a job waits for setup."""
     return job.submit.queue, job.submit.user, job.submit.priority
 
 

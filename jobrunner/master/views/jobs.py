@@ -374,7 +374,7 @@ def map_outputs(
 
 
 def _block_owner(session: WorkerSession | None) -> BlockOwner:
-    """Describe the owner of an output. None stands for a lost worker whose outputs are no longer needed."""
+    """Describe the owner of an output. None represents a lost worker whose outputs are no longer needed."""
     return BlockOwner(session.id, session.directory, session.address) if session else BlockOwner(SessionId(0), "", "")
 
 
@@ -476,7 +476,7 @@ def worker_infos(
 # Tracks which jobs changed after a log index. Event streams poll it several times per second. Tracking starts with the
 # first request, so earlier changes are unknown.
 
-_SHOWN_MAX = 1_000  # With more changed jobs than this, the client is told to reload instead.
+_SHOWN_MAX = 1_000  # With more changed jobs than this, the client must reload instead.
 
 
 class ChangeLog:

@@ -1,6 +1,6 @@
 """Ships the submitter's process-wide settings, such as the decimal context and environment variables that it has set.
 
-A worker repeats what a module does at import, but not what a script does under its main guard or in a notebook cell.
+A worker reruns a module's top-level code, but not code under a script's main guard or in a notebook cell.
 """
 
 import dis

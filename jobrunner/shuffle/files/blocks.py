@@ -34,7 +34,7 @@ from jobrunner.protocol.worker import BlockOffer
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
-ROWS_VERSION: Final = 2  # Of the encoding of keys and values. Workers must not exchange rows of different versions.
+ROWS_VERSION: Final = 2  # Version of the key and value encoding. Workers must not exchange rows of different versions.
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
 _TRAILER = struct.Struct("<QII8s")

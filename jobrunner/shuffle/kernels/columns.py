@@ -154,9 +154,9 @@ def _pickle_all(values: Sequence[Any], *, are_immutable: bool) -> Any:
 
 
 class CapturedValues:
-    """Values as they were when they were added, for a pickled column.
+    """Snapshots of values, for a pickled column.
 
-    Mutable values are pickled at once. The others, which callers may also append to `values`, are pickled together.
+    Mutable values are pickled immediately. The others, which callers may also append to `values`, are pickled together.
     """
 
     def __init__(self) -> None:

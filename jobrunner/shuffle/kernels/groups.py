@@ -77,7 +77,7 @@ class Values:
         """Return True if the iterator has raised StopIteration, not merely yielded the last item."""
         if isinstance(self.source, Stream):
             return self.source.is_exhausted
-        self.source.append(None)  # A list iterator notices new items until it has raised StopIteration.
+        self.source.append(None)  # A list iterator sees new items until it has raised StopIteration.
         remaining = length_hint(self.items)
         self.source.pop()
         return not remaining
@@ -114,7 +114,7 @@ def read_once(parts: Iterable[Iterable[Any]]) -> Values:
 class Groups:
     """A caller of a reduce or combine function for each key of a sorted stream.
 
-    Values are handed over in steps. After each step, `next_step` receives the step's size in values and returns the
+    Values are passed in steps. After each step, `next_step` receives the step's size in values and returns the
     size of the next one, which lets the caller report progress.
     """
 
@@ -127,13 +127,13 @@ class Groups:
     def apply(self, function: UserFunction, batches: Iterable[Any], sorter: GroupSorter | None = None) -> Iterator[Any]:
         """Call the function with each key and its values, and yield the pairs that it emits.
 
-        The key is the first of its group as it was emitted. Values that the function does not read are skipped. With
+        The key is the group's first key in its original form. Values that the function does not read are skipped. With
         `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue, ReadTwice.
         """
         return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
 
     def apply_to_lists(self, function: UserFunction, keys: Iterable[Any], lists: list[list[Any]]) -> Iterator[Any]:
-        """Do as `apply` for groups that are already in memory."""
+        """Like `apply`, for groups that are already in memory."""
         return chain.from_iterable(self._results(function, iter([zip(keys, lists, map(len, lists), strict=True)])))
 
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[Any]]:
@@ -206,7 +206,7 @@ class Groups:
 
 
 def _value_lists(keys: list[Any], rows: Any, starts: Any, *, sorts: bool) -> Iterator[list[Any]]:
-    """Return the values of each group of a batch but the last."""
+    """Return the values of each group in a batch except the last."""
     bounds = starts.tolist()
     values = values_list(rows.column(1).slice(0, bounds[-1]))
     lists = map(values.__getitem__, map(slice, bounds, bounds[1:]))

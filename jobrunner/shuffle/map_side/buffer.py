@@ -146,13 +146,13 @@ def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
 
 
 class _Chunk:
-    """Consecutive pairs, read by the fastest of three loops that suits all of them so far.
+    """Consecutive pairs, read by the fastest of three loops that supports their types.
 
         counts    str keys that all have the same int value, as in a word count
         scalars   immutable values of one type
         objects   any values
 
-    Each loop returns the pairs that it has left for the next one, or None. User code may modify a value after yielding
+    Each loop returns the remaining pairs for the next loop, or None. User code may modify a value after yielding
     it, so the last loop pickles a mutable value before it advances the iterator.
     """
 
@@ -391,7 +391,7 @@ class GroupBuffer:
         return count
 
     def _append_copy(self, values: list[Any], value: Any) -> int:
-        """Append a value as it is now, and return its estimated size. Raises BadValue."""
+        """Append a snapshot of a value, and return its estimated size. Raises BadValue."""
         kind = type(value)
         size = _FLAT_BYTES.get(kind, 0)
         for item in value if size else (value,):

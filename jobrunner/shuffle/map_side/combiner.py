@@ -36,7 +36,7 @@ from jobrunner.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuf
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
 _TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed a quarter of the rows after this many.
-_SINGLES_MAX = 10_000  # If more keys in a buffer have a single value, they bypass the combine function.
+_SINGLES_MAX = 10_000  # Above this threshold, keys with a single value bypass the combine function.
 
 
 def combiner_for(

@@ -275,7 +275,7 @@ class ControlHistory:
                 if job.phase in _COMMITTED and self._schemas[task] != schema:
                     raise Broken(f"{task} is published with the schema {self._schemas[task]}, others with {schema}")
                 if claim.token in self._refused and not job.cleaned_up:
-                    raise Broken(f"{task}: token {claim.token} won after its worker was told to delete its files")
+                    raise Broken(f"{task}: token {claim.token} won after its worker was instructed to delete its files")
                 if claim.input_digest != _recorded_input(job, table, partition):
                     raise Broken(f"{task} was computed from stale output")
         self._check_chain(job)

@@ -184,7 +184,7 @@ def test_duplicate_request_id_raises_bad_frame() -> None:
 
 
 def test_expired_unsent_call_is_never_sent() -> None:
-    """The caller was already told that it was not executed."""
+    """The caller was already notified that it was not executed."""
     here, there = channel(), channel()
     early = here.call(Word("early"), now=0, timeout_s=1)
     late = here.call(Word("late"), now=0, timeout_s=5)

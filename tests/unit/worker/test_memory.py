@@ -176,7 +176,7 @@ def test_grace_period_resets_when_usage_drops(size: list[int]) -> None:
 
 
 def test_twice_the_limit_is_killed_immediately(size: list[int]) -> None:
-    """A second is enough to fill a small machine."""
+    """One second is enough to exhaust a small machine's memory."""
     size[0] = 200
     assert list(MemoryWatch().check([watched()], 0.0)) == [(watched(), 200)]
 

@@ -287,7 +287,7 @@ def test_job_reports_waiting_for_module_imports(cluster: FakeCluster) -> None:  
 
 
 def test_only_next_queued_jobs_are_set_up_in_order(cluster: FakeCluster) -> None:  # noqa: F811
-    """Each set-up job has processes on a worker, and a few hundred would crash it."""
+    """Each job that is set up has processes on a worker, and a few hundred would crash it."""
     cluster.register(0, slots=1)
     jobs = queue_jobs(cluster, 3 * JOBS_AHEAD)
     for _ in range(3):
