@@ -159,14 +159,14 @@ def _holds_nan(values: list[Any]) -> bool:
 
 
 def _without_nans(values: list[Any]) -> list[Any]:
-    """Return the values that hold no NaN. Comparisons with a NaN would make a result depend on the order of values."""
+    """Return the values that contain no NaN. Comparisons with a NaN would make the result order-dependent."""
     return [value for value in values if not _holds_nan([value])] if _holds_nan(values) else values
 
 
 class Min(BuiltinReducer, frozen=True):
     """The smallest value according to `<`. Ties go to the earliest value.
 
-    Values that are or hold a NaN are skipped. If there are no others, the result is the earliest of them.
+    Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
     """
 
     def fold(self, partials: list[Any]) -> Any:
@@ -179,7 +179,7 @@ class Min(BuiltinReducer, frozen=True):
 class Max(BuiltinReducer, frozen=True):
     """The largest value according to `>`. Ties go to the earliest value.
 
-    Values that are or hold a NaN are skipped. If there are no others, the result is the earliest of them.
+    Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
     """
 
     def fold(self, partials: list[Any]) -> Any:
@@ -211,7 +211,7 @@ class Mean(BuiltinReducer, frozen=True):
 class Distinct(BuiltinReducer, frozen=True):
     """The number of distinct values for each key. The count is exact and uses bounded memory.
 
-    Values must be valid keys and are compared as keys: True, 1 and 1.0 are one value, and so are all NaNs.
+    Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs.
     To get the values themselves, use (key, value) as the key.
     """
 
@@ -240,7 +240,7 @@ class First(BuiltinReducer, frozen=True):
 class TopK(BuiltinReducer, frozen=True):
     """A list of the `count` largest values according to `>`, in descending order. Ties keep their original order.
 
-    Values that are or hold a NaN are skipped. If there are no others, the result is the first `count` of them.
+    Values that are or contain a NaN are skipped. If there are no others, the result is the first `count` of them.
     """
 
     count: int

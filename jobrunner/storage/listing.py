@@ -319,7 +319,7 @@ def _is_dir(entry: "os.DirEntry[str]") -> bool:
 
 
 def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Notes]:
-    """Return the files of a remote input, sorted by path, and the notes. For `enough`, see `_list_below`."""
+    """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
     notes = _Notes()

@@ -67,7 +67,7 @@ def test_compressed_csv(tmp_path: Path) -> None:
 @pytest.mark.parametrize("compress", [gzip.compress, bz2.compress])
 @pytest.mark.parametrize("name", ["text", "csv", "jsonl"])
 def test_split_compressed_file(tmp_path: Path, name: str, compress: Any, encoding: str) -> None:
-    """The file has two members, which meet inside a line."""
+    """The file has two members, whose boundary falls inside a line."""
     data = ('"a"\n"x\ny"\r\n"é"\n\n7' if name == "csv" else '"a"\n""\r\n"é"\n\n"7"').encode(encoding)
     (tmp_path / "x").write_bytes(compress(data[:9]) + compress(data[9:]))
     check_input_format(name, tmp_path / "x", detects_truncation=False)

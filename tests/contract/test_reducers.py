@@ -93,7 +93,7 @@ def check_distinct(maps: list[Pairs], reducers: int) -> None:
 
 @small
 def test_distinct_compares_values_like_keys() -> None:
-    """True, 1 and 1.0 are one value, within one map output and across several."""
+    """True, 1 and 1.0 count as one value, within one map output and across several."""
     check_distinct()
 
 

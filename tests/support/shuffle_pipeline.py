@@ -69,7 +69,7 @@ def collect(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def model(maps: list[Pairs]) -> dict[Any, list[Any]]:
-    """Group pairs in a plain dict, which keeps the first of equal keys. All NaNs are one key."""
+    """Group pairs in a plain dict, which keeps the first of equal keys. All NaNs are equal."""
     firsts: dict[Any, Any] = {}
     groups: dict[Any, list[Any]] = {}
     for key, value in itertools.chain.from_iterable(maps):
