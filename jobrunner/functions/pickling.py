@@ -15,10 +15,12 @@ same order, which also identifies those that cannot be imported by name, such as
 import copyreg
 import io
 import pickle
+import sys
 from collections.abc import Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import cache, partial
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -91,7 +93,10 @@ def _new_instance(base: Any, kind: type, *arguments: Any) -> Any:
 
 
 def _dispatch_table() -> dict[type, Any]:
-    return {ZoneInfo: _reduce_zone, **_own_reducers(), **copyreg.dispatch_table}
+    table = {ZoneInfo: _reduce_zone, **_own_reducers(), **copyreg.dispatch_table}
+    if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
+        table[dateutil_zone] = _reduce_dateutil_zone
+    return table
 
 
 class RowPickler:
@@ -147,6 +152,20 @@ def load_rows(rows: bytes | memoryview) -> list[Any]:
 def _reduce_zone(zone: ZoneInfo) -> Any:
     """Refer to the class, which is in the memo, instead of to one of its methods."""
     return (ZoneInfo, (zone.key,)) if zone.key else zone.__reduce__()
+
+
+def _reduce_dateutil_zone(zone: Any) -> Any:
+    """Refer to a zone by name if possible. Otherwise every row would hold its whole table of transitions."""
+    gettz = sys.modules["dateutil.tz"].gettz
+    name = repr(zone).rpartition("/zoneinfo/")[2].removesuffix("')")
+    return (_dateutil_zone, (name,)) if "(" not in name and gettz(name) is zone else zone.__reduce_ex__(3)
+
+
+def _dateutil_zone(name: str) -> Any:
+    zone = import_module("dateutil.tz").gettz(name)
+    if zone is None:
+        raise LookupError(f"dateutil does not know the time zone {name} on this worker")
+    return zone
 
 
 class _Nested:

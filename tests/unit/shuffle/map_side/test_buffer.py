@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.formats.values.object_reuse import RefilledList
-from jobrunner.functions.pickling import _SEPARATOR
+from jobrunner.functions.pickling import _SEPARATOR, RowPickler, load_rows
 from jobrunner.shuffle.kernels.columns import values_list
 from jobrunner.shuffle.map_side.buffer import BadPair, PairBuffer, counted_keys, unzip
 from tests.support.shuffle_pipeline import keys
@@ -103,3 +104,10 @@ def test_list_reused_as_pair_is_read_immediately_or_rejected() -> None:
     with pytest.raises(RefilledList, match="yield a tuple, or a new list"):
         unzip(list(given()))
     assert unzip([["k", 1], ["k", 2]]) == (["k", "k"], [1, 2])
+
+
+def test_dateutil_zone_is_pickled_by_name() -> None:
+    """Its own pickle has thousands of bytes, which every row would repeat."""
+    zone = pytest.importorskip("dateutil.tz").gettz("Europe/Berlin")
+    row = RowPickler().dump(datetime(2026, 7, 1, tzinfo=zone))
+    assert len(row) < 200 and load_rows(row)[0].tzinfo is zone
