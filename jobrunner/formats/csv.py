@@ -181,9 +181,9 @@ class _CsvReaderBase(LineReader):
     _is_last = False  # The current block is the last one of the byte range.
     _has_torn_row = False  # A row in the byte range was skipped because of malformed quoting.
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: Csv) -> None:
-        super().__init__(stream, byte_range, shape.encoding)
-        self.shape = shape
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Csv) -> None:
+        super().__init__(stream, byte_range, options.encoding)
+        self.options = options
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
@@ -205,7 +205,7 @@ class _CsvReaderBase(LineReader):
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
         self._started, self._is_last, self._has_torn_row = start, False, False
-        self._progress = _Progress(is_header_due=start == 0 and self.shape.has_header)
+        self._progress = _Progress(is_header_due=start == 0 and self.options.has_header)
         held: list[bytes] = []
         held_bytes = wanted = 0
         for data in super()._whole_lines(file, size, start, end):
@@ -229,9 +229,9 @@ class _CsvReaderBase(LineReader):
 
     def _discard(self, data: bytes) -> None:
         """Parse a block if its last row may be incomplete. The range that owns the block reports its bad records."""
-        shape = self.shape
-        is_simple = self._text.encoding == "utf-8" and not (shape.escape and shape.escape.encode() in data)
-        if is_simple and not self._progress.is_header_due and _is_clean(data, shape):
+        options = self.options
+        is_simple = self._text.encoding == "utf-8" and not (options.escape and options.escape.encode() in data)
+        if is_simple and not self._progress.is_header_due and _is_clean(data, options):
             return
         reporting = self._counters, self.skip_record
         self._counters, self.skip_record = {}, self.skip_record and (lambda *_: None)
@@ -245,13 +245,13 @@ class _CsvReaderBase(LineReader):
     def _columns(self) -> tuple[str, ...]:
         """Return the column names of the file.
 
-        Raises BadInput if the header has duplicate names, or spells a column of `shape.types` differently.
+        Raises BadInput if the header has duplicate names, or spells a column of `options.types` differently.
         """
-        if self.shape.columns:
-            return self.shape.columns
+        if self.options.columns:
+            return self.options.columns
         if self._names is None:
             row = self._first_row()
-            names = tuple(row) if self.shape.has_header else tuple(f"f{number}" for number in range(len(row)))
+            names = tuple(row) if self.options.has_header else tuple(f"f{number}" for number in range(len(row)))
             if len(set(names)) < len(names):
                 raise BadInput(f"{self.url}: the header has duplicate column names", url=self.url, offset=0)
             self._refuse_misspelt_types(names)
@@ -260,8 +260,8 @@ class _CsvReaderBase(LineReader):
 
     def _refuse_misspelt_types(self, names: Sequence[str]) -> None:
         """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
-        untyped = {_letters(name): name for name in names if name not in self.shape.types}
-        for name in self.shape.types:
+        untyped = {_letters(name): name for name in names if name not in self.options.types}
+        for name in self.options.types:
             if name not in names and (found := untyped.get(_letters(name))):
                 why = f"Csv(types=...) names {name!r}, but the file spells it {found!r}; add that spelling to the types"
                 raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
@@ -283,23 +283,23 @@ class _CsvReaderBase(LineReader):
                     self._refuse_long_line(0)
 
     def _dialect(self) -> dict[str, Any]:
-        shape = self.shape
+        options = self.options
         return {
-            "delimiter": shape.delimiter,
-            "quotechar": shape.quote or None,
-            "quoting": csv.QUOTE_MINIMAL if shape.quote else csv.QUOTE_NONE,
-            "escapechar": shape.escape or None,
+            "delimiter": options.delimiter,
+            "quotechar": options.quote or None,
+            "quoting": csv.QUOTE_MINIMAL if options.quote else csv.QUOTE_NONE,
+            "escapechar": options.escape or None,
             "strict": True,
         }
 
     def _fields(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into the fields of each column, or into nothing if it has no rows. Raises BadInput."""
-        shape, width, progress = self.shape, len(self._columns()), self._progress
+        options, width, progress = self.options, len(self._columns()), self._progress
         progress.skipped = 0
         if self._has_torn_row and not self._lines_are_rows():
             raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
-        is_quoted = (shape.quote and shape.quote in text) or (shape.escape and shape.escape in text)
-        if is_quoted or (columns := _split_columns(text, shape.delimiter, width)) is None:
+        is_quoted = (options.quote and options.quote in text) or (options.escape and options.escape in text)
+        if is_quoted or (columns := _split_columns(text, options.delimiter, width)) is None:
             return list(zip(*self._rows(text), strict=True))
         if progress.is_header_due:
             progress.skipped, progress.is_header_due = 1, False
@@ -320,8 +320,8 @@ class _CsvReaderBase(LineReader):
         return rows
 
     def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
-        """Pad or trim a row to the number of columns, if `shape.ragged` allows it."""
-        if self.shape.ragged == "fill" and not any(row[width:]):
+        """Pad or trim a row to the number of columns, if `options.ragged` allows it."""
+        if self.options.ragged == "fill" and not any(row[width:]):
             return [*row[:width], *[None] * (width - len(row))]
         help = f"; {_CUT}" if self._started else ""
         raise self._bad_row(number, f"{len(row)} fields, expected {width}{help}")
@@ -363,7 +363,7 @@ class _CsvReaderBase(LineReader):
 
         In that case no row spans lines, so even a malformed row ends with its line.
         """
-        quote, escape, data = self.shape.quote.encode(), self.shape.escape.encode(), self._data
+        quote, escape, data = self.options.quote.encode(), self.options.escape.encode(), self._data
         if escape and escape in data:
             escaped = re.compile(re.escape(escape) + b"(.)", re.DOTALL)
             if {b"\r", b"\n"}.intersection(escaped.findall(data)):
@@ -416,7 +416,7 @@ class _CsvReaderBase(LineReader):
         return filled.cast(pa.type_for_alias(kind))
 
     def _typed_or_bad(self, texts: Any, name: str) -> Any:
-        kind = self.shape.types[name]
+        kind = self.options.types[name]
         try:
             return self._typed(texts, kind)
         except ValueError as error:
@@ -433,11 +433,11 @@ class _CsvReaderBase(LineReader):
 
 
 class CsvReader(_CsvReaderBase):
-    """A reader of lists of dicts. Values are strings, or numbers for the columns in `shape.types`."""
+    """A reader of lists of dicts. Values are strings, or numbers for the columns in `options.types`."""
 
     def _decode(self, data: bytes) -> list[Any]:
         columns, names = list(self._fields(self._decode_text(data))), self._columns()
-        for name in self.shape.types:
+        for name in self.options.types:
             if columns and name in names:
                 number = names.index(name)
                 columns[number] = self._typed_or_bad(arrow.text_column(columns[number]), name).to_pylist()
@@ -445,7 +445,7 @@ class CsvReader(_CsvReaderBase):
 
 
 class CsvBatchReader(_CsvReaderBase, BatchReader):
-    """A reader of record batches. Columns are strings, or numbers if listed in `shape.types`."""
+    """A reader of record batches. Columns are strings, or numbers if listed in `options.types`."""
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data, names = self._valid(data), self._columns()
@@ -454,15 +454,15 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             columns = list(map(arrow.text_column, self._fields(data.decode("utf-8", "surrogatepass"))))
         if columns:
             typed = [
-                self._typed_or_bad(column, name) if name in self.shape.types else column
+                self._typed_or_bad(column, name) if name in self.options.types else column
                 for name, column in zip(names, columns, strict=True)
             ]
             yield pa.RecordBatch.from_arrays(typed, names=list(names))
 
     def _by_arrow(self, data: bytes, names: Sequence[str]) -> list[Any] | None:
         """Parse string columns with Arrow. Return None if Arrow might disagree with `csv`."""
-        shape, progress = self.shape, self._progress
-        if self._has_torn_row or (shape.escape and shape.escape.encode() in data) or not _is_clean(data, shape):
+        options, progress = self.options, self._progress
+        if self._has_torn_row or (options.escape and options.escape.encode() in data) or not _is_clean(data, options):
             return None
         if progress.is_header_due and data[:1] in (b"\n", b"\r"):
             return None
@@ -477,8 +477,8 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             skip_rows_after_names=progress.is_header_due,
         )
         parse = pa_csv.ParseOptions(
-            delimiter=shape.delimiter,
-            quote_char=shape.quote or False,
+            delimiter=options.delimiter,
+            quote_char=options.quote or False,
             newlines_in_values=True,
             ignore_empty_lines=len(names) > 1,
         )
@@ -503,12 +503,12 @@ def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | N
     return [fields[number::step] for number in range(width)]
 
 
-def _check_typed_columns(files: Sequence[InputFile], shape: Csv, context: ReadContext) -> None:
+def _check_typed_columns(files: Sequence[InputFile], options: Csv, context: ReadContext) -> None:
     """Raise SpecError if types are declared for columns that no file has. Usually reads only one header."""
     files = [file for file in files if file.bytes]
     sample = sample_of(files[::-1])  # Newer files tend to sort last, and to have more columns.
     found: dict[str, object] = {}
-    untyped = msgspec.structs.replace(shape, types={})
+    untyped = msgspec.structs.replace(options, types={})
     for file in sample:
         try:
             names = CsvReader(
@@ -517,10 +517,10 @@ def _check_typed_columns(files: Sequence[InputFile], shape: Csv, context: ReadCo
         except (OSError, TaskError):  # The task that reads the file reports this.
             return
         found |= dict.fromkeys([*names, *file_columns(file)] if names else ())
-        if found.keys() >= shape.types.keys():
+        if found.keys() >= options.types.keys():
             return
     if found:
-        unknown = ", ".join(repr(name) for name in shape.types if name not in found)
+        unknown = ", ".join(repr(name) for name in options.types if name not in found)
         text = f"Csv: found types for {unknown}, allowed: columns of the input ({', '.join(map(repr, found)):.500})"
         if len(sample) == len(files):
             raise SpecError(text)
@@ -531,17 +531,17 @@ def _letters(name: str) -> str:
     return re.sub(r"[\s_-]", "", name).casefold()
 
 
-def _is_clean(data: bytes, shape: Csv) -> bool:
+def _is_clean(data: bytes, options: Csv) -> bool:
     """Return True if all quotes are balanced, and each one delimits a field or is doubled inside one."""
-    if not shape.quote or shape.quote.encode() not in data:
+    if not options.quote or options.quote.encode() not in data:
         return True
     codes = np.frombuffer(b"\n" + data + b"\n", np.uint8)
-    quotes = np.flatnonzero(codes == ord(shape.quote))
+    quotes = np.flatnonzero(codes == ord(options.quote))
     if len(quotes) % 2:
         return False
     opening, closing = quotes[0::2], quotes[1::2]
     ends = np.zeros(256, bool)
-    ends[[10, 13, ord(shape.delimiter)]] = True
+    ends[[10, 13, ord(options.delimiter)]] = True
     doubled = opening[1:] == closing[:-1] + 1
     opens, closes = ends[codes[opening - 1]], ends[codes[closing + 1]]
     return bool(opens[0] and closes[-1] and (opens[1:] | doubled).all() and (closes[:-1] | doubled).all())

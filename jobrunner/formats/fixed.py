@@ -69,9 +69,9 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
 class RecordsReader(RecordReader):
     """A source of record lists or batches. `position` refers to the most recently yielded one."""
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: Records) -> None:
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Records) -> None:
         self._stream, self._range = stream, byte_range
-        self._length, self._key = shape.length, shape.key
+        self._length, self._key = options.length, options.key
         self._offset = 0
 
     def __iter__(self) -> Iterator[list[Any]]:

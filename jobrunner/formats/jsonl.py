@@ -77,9 +77,9 @@ class JsonLines(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
 class JsonReader(LineReader):
     """A reader of lists of JSON values. It adds partition columns itself, since each object may override them."""
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: JsonLines) -> None:
-        super().__init__(stream, byte_range, shape.encoding)
-        self.shape = shape
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
+        super().__init__(stream, byte_range, options.encoding)
+        self.options = options
 
     def position(self, record: int) -> RecordPosition:
         numbers = [number for number, text in enumerate(self._data.split(b"\n")) if text.strip(_BLANK.encode())]
@@ -89,7 +89,7 @@ class JsonReader(LineReader):
         values = self._values(data)
         if self._range.context.partitioned and (columns := file_columns(self._range.file)):
             values = [{**columns, **value} if type(value) is dict else value for value in values]
-        for name, kind in self.shape.types.items():
+        for name, kind in self.options.types.items():
             for number, value in enumerate(values):
                 if type(value) is dict and name in value:
                     value[name] = self._typed(value[name], kind, number, name)

@@ -93,11 +93,11 @@ class ParquetWriter(TableWriter):
 class ParquetReader(RecordReader):
     """A reader of lists of dicts or record batches. `position` refers to the current row group."""
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, shape: Parquet) -> None:
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Parquet) -> None:
         self.file, self.url = byte_range.file, byte_range.file.url
         self._stream, self._range = stream, byte_range
-        self._columns = list(shape.columns) or None
-        self._drops = shape.nanoseconds == "drop"
+        self._columns = list(options.columns) or None
+        self._drops = options.nanoseconds == "drop"
         self._offset = byte_range.start
 
     def __iter__(self) -> Iterator[list[Any]]:

@@ -2,7 +2,7 @@
 
     worker-N/directory.json          {"uuid", "cluster_id"}; replaced only if the directory turns out to be a copy
     worker-N/blobs/<hash>            plans and code, verified against their hash
-    worker-N/answers/<job>/...       large MapOutputs and Winners, as files that slots read
+    worker-N/responses/<job>/...     large MapOutputs and Winners, as files that slots read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
     worker-N/trash/                  pending deletion
@@ -40,7 +40,7 @@ from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
 _HASH = re.compile(r"[0-9a-f]{64}")
-_OF_JOBS = ("answers", "scratch", "blocks")  # Each has one subdirectory per job.
+_OF_JOBS = ("responses", "scratch", "blocks")  # Each has one subdirectory per job.
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -64,7 +64,7 @@ def open_directory(path: str, cluster_id: str) -> Directory:
 
     Raises SpecError if it is in use or belongs to another cluster, or CorruptData if it cannot be read.
     """
-    for name in ("", "blobs", "answers", "scratch", "blocks", "trash"):
+    for name in ("", "blobs", "responses", "scratch", "blocks", "trash"):
         try:
             os.mkdir(os.path.join(path, name), mode=0o700)
         except FileExistsError:
@@ -164,7 +164,7 @@ def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.S
     data = big_integers.encode(outputs)
     if len(data) <= OUTPUTS_BYTES_MAX:
         return Outputs(data=data)
-    folder = directory.below("answers", job)
+    folder = directory.below("responses", job)
     make_directories(folder, levels=1)
     path = os.path.join(folder, name)
     write_atomically(path, data, sync_file=False, sync_name=False)
@@ -221,7 +221,7 @@ def delete_leftovers(directory: Directory) -> None:
 
     Blobs are deleted too, because this agent does not know their jobs and could never evict them.
     """
-    for folder in ("answers", "blobs", "scratch", "trash"):
+    for folder in ("responses", "blobs", "scratch", "trash"):
         empty_directory(directory.below(folder))  # On a full disk, a deleted directory could not be recreated.
         make_directories(directory.below(folder), levels=1)
 

@@ -47,7 +47,7 @@ def test_job_survives_killed_worker_killed_leader_and_zombie(tmp_path: Path) -> 
         )
         files = cluster.directory / "worker-0"
         wait_until(
-            lambda: not [path for path in files.glob(f"*/{handle.id}*") if path.parent.name != "answers"],
+            lambda: not [path for path in files.glob(f"*/{handle.id}*") if path.parent.name != "responses"],
             what="the end of what it kept of the job",
         )
         assert hashes(tmp_path / "out") == before

@@ -99,9 +99,9 @@ def _slots(state: MasterState) -> Iterator[str]:
     ):
         if listed != found:
             yield f"slots of {what} are {found}, but counted as {listed}"
-    in_line = {id for line in state.lines.values() for id in line}
-    if in_line != set(state.queued):
-        yield f"the jobs awaiting setup are {list(state.queued)}, but the setup queues hold {sorted(in_line)}"
+    in_setup_queue = {id for queue in state.setup_queues.values() for id in queue}
+    if in_setup_queue != set(state.queued):
+        yield f"the jobs awaiting setup are {list(state.queued)}, but the setup queues hold {sorted(in_setup_queue)}"
 
 
 def _output_locks(state: MasterState) -> Iterator[str]:

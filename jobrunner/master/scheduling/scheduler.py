@@ -442,17 +442,17 @@ class Placer:
         state, set_ups = self._state, self._state.assigned.set_ups
         if len(state.queued) == len(set_ups):
             return
-        allowance, lines = self._capacity_for_jobs(), list(state.lines.items())
-        if allowance <= 0:  # A line with no started job may still start one, up to a limit.
+        allowance, queues = self._capacity_for_jobs(), list(state.setup_queues.items())
+        if allowance <= 0:  # A queue with no started job may still start one, up to a limit.
             begun = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
-            lines = [(name, line) for name, line in lines if name not in begun]
+            queues = [(name, queue) for name, queue in queues if name not in begun]
             ready = len(self._watch.fresh) + len(set_ups)
-            allowance = min(len(lines), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - ready)
+            allowance = min(len(queues), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - ready)
         allowance = min(allowance, self._max - len(self.placements))
         waiting = [
-            OpenJob(position * len(lines) + number, job, [job.commit_stages[_SETUP]])
-            for number, (_, line) in enumerate(lines)
-            for position, job in enumerate(islice(filter(self._may_set_up, line.values()), max(0, allowance)))
+            OpenJob(position * len(queues) + number, job, [job.commit_stages[_SETUP]])
+            for number, (_, queue) in enumerate(queues)
+            for position, job in enumerate(islice(filter(self._may_set_up, queue.values()), max(0, allowance)))
         ]
         counts, slots = state.assigned.slots, self._capacity.slots
         order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)

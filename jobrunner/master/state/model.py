@@ -118,7 +118,7 @@ class EndedTotals(msgspec.Struct, array_like=True):
 
 _Key = TypeVar("_Key", bound=Hashable)
 LARGEST_MAX = 3
-Line = tuple[str, str, Priority]  # The queue, user and priority shared by jobs awaiting setup.
+SetupQueue = tuple[str, str, Priority]  # The queue, user and priority shared by jobs awaiting setup.
 
 
 class SlotCounts:
@@ -365,7 +365,7 @@ class BlobTable:
         self._locations.pop(hash, None)
 
 
-def setup_queue_of(job: JobRecord) -> Line:
+def setup_queue_of(job: JobRecord) -> SetupQueue:
     """Return the FIFO queue ("line") in which a job waits for setup."""
     return job.submit.queue, job.submit.user, job.submit.priority
 
@@ -380,7 +380,7 @@ class MasterState:
         self.jobs: dict[JobId, JobRecord] = {}
         self.active: dict[JobId, JobRecord] = {}  # Jobs not yet cleaned up, in submission order.
         self.queued: dict[JobId, JobRecord] = {}  # Active jobs that are not set up yet.
-        self.lines: dict[Line, dict[JobId, JobRecord]] = {}  # The same jobs by queue, user and priority.
+        self.setup_queues: dict[SetupQueue, dict[JobId, JobRecord]] = {}  # The same jobs by queue, user and priority.
         self.begun: dict[JobId, JobRecord] = {}  # The rest of `active`.
         self.sessions = SessionTable()
         self.locks = LockTable()
@@ -514,25 +514,27 @@ class MasterState:
             self.begun.pop(id, None)
         elif job.phase == JobPhase.QUEUED:
             self.queued[id] = job
-            self.lines.setdefault(setup_queue_of(job), {})[id] = job
+            self.setup_queues.setdefault(setup_queue_of(job), {})[id] = job
         else:
             self.begun[id] = job
 
     def _leave_queue(self, job: JobRecord) -> None:
-        line = self.lines[setup_queue_of(job)]
-        del line[job.submit.job]
-        if not line:
-            del self.lines[setup_queue_of(job)]
+        queue = self.setup_queues[setup_queue_of(job)]
+        del queue[job.submit.job]
+        if not queue:
+            del self.setup_queues[setup_queue_of(job)]
 
     def prioritize(self, job: JobRecord, priority: Priority) -> None:
-        """Change a job's priority, keeping its new line in submission order."""
+        """Change a job's priority, keeping its new queue in submission order."""
         waits = job.phase == JobPhase.QUEUED
         if waits:
             self._leave_queue(job)
         job.submit = msgspec.structs.replace(job.submit, priority=priority)
         if waits:
-            line = setup_queue_of(job)
-            self.lines[line] = {id: other for id, other in self.queued.items() if setup_queue_of(other) == line}
+            queue = setup_queue_of(job)
+            self.setup_queues[queue] = {
+                id: other for id, other in self.queued.items() if setup_queue_of(other) == queue
+            }
         job.version += 1
         job.add_event(self.at_ms, f"priority {priority}")
 

@@ -190,7 +190,7 @@ def test_zombie_worker_does_not_modify_replaced_output(
     wait_until(lambda: state_of(cluster, 0) == "live", what="the resumed worker's new session")
     home = cluster.directory / "worker-0"
     wait_until(
-        lambda: not [path for path in home.glob(f"*/{first.handle.id}*") if path.parent.name != "answers"],
+        lambda: not [path for path in home.glob(f"*/{first.handle.id}*") if path.parent.name != "responses"],
         what="the end of the zombie's files",
     )
     assert hashes(first.output) == before

@@ -689,7 +689,7 @@ def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, fork_server: For
             root = tmp_path / "worker-1"
             assert any((root / "blocks" / job.id).rglob("*.jrb")) and any((root / "blobs").iterdir())
             cluster.master.instruct(Forget(job.id))
-            left = ("blocks", "blobs", "scratch", "answers", "trash")
+            left = ("blocks", "blobs", "scratch", "responses", "trash")
             await until(lambda: not any(any((root / name).iterdir()) for name in left), "an empty directory")
             assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
 
