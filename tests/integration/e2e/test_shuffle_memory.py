@@ -80,7 +80,8 @@ def measure(directory: Path, what: str, *, count: int, buffer: int) -> tuple[int
     answer = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(directory), what, str(count), str(buffer)],
         capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3],
-        env={**os.environ, "ARROW_DEFAULT_MEMORY_POOL": "system"},
+        # With a fixed threshold, glibc returns large blocks at once, so that fragmentation does not count as growth.
+        env={**os.environ, "ARROW_DEFAULT_MEMORY_POOL": "system", "MALLOC_MMAP_THRESHOLD_": "65536"},
     )  # fmt: skip
     grown, spills, _ = map(int, answer.stdout.split())
     return grown, spills
