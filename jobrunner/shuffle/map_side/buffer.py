@@ -33,26 +33,34 @@ from jobrunner.formats.values.object_reuse import (
 )
 from jobrunner.functions.keys import DECODABLE, encode_joined, encode_keys, joined_keys, normalize_key
 from jobrunner.functions.pickling import RowPickler, load_rows
-from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum
+from jobrunner.functions.reducers import BuiltinReducer, Count, Mean, Sum
 from jobrunner.functions.user_function import BadPair
 from jobrunner.shuffle.kernels.columns import (
     CapturedValues,
     KeyColumns,
     column_bytes,
     concat_keys,
+    concat_rows,
     concat_values,
     encode_values,
     key_columns,
+    keys_of,
     mean_column,
+    rows_bytes,
     value_column,
+    values_list,
 )
+from jobrunner.shuffle.kernels.fold import fold_rows
+from jobrunner.shuffle.kernels.key_counts import count_rows
+from jobrunner.shuffle.kernels.sorting import sort_rows
 
 CHUNK = 2_000  # Pairs per chunk, sized to fit in the CPU cache.
 ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
 _INT64_END = 1 << 63
 _CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
 _GROUPED_STEP = 500  # Pairs between measurements of the new keys in a GroupBuffer.
-_OBJECT_BYTES = 56  # Estimated size of a number, a date or an empty string.
+_GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
+_OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
 _FLAT_BYTES: dict[Any, int] = {tuple: 48, list: 64, set: 216, frozenset: 216}  # Estimated sizes without the items.
 
 _PAIR_TYPES = {tuple, list}
@@ -145,6 +153,23 @@ def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
     return mean_column(number_column(numbers)) if isinstance(reducer, Mean) else number_column(numbers)
 
 
+def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[Any] | None:
+    """Append the keys of leading (str, `same`) pairs to `keys`. Return the remaining pairs, if there are any."""
+    for pair in pairs:
+        if type(pair) is not tuple:
+            break
+        try:
+            key, value = pair
+        except ValueError:
+            break
+        if value is not same or type(key) is not str:
+            break
+        keys.append(key)
+    else:
+        return None
+    return chain((pair,), pairs)
+
+
 class _Chunk:
     """Consecutive pairs, read by the fastest of three loops that supports their types.
 
@@ -174,21 +199,10 @@ class _Chunk:
             self._read_objects(rest)
 
     def _read_counts(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
-        keys, same = self.keys, self._first
-        for pair in pairs:
-            if type(pair) is not tuple:
-                break
-            try:
-                key, value = pair
-            except ValueError:
-                break
-            if value is not same or type(key) is not str:
-                break
-            keys.append(key)
-        else:
-            return None
-        self.are_counts, self._scalars = False, [same] * len(keys)
-        return chain((pair,), pairs)
+        rest = _read_counts(pairs, self._first, self.keys)
+        if rest is not None:
+            self.are_counts, self._scalars = False, [self._first] * len(self.keys)
+        return rest
 
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         keys, values, kind = self.keys, self._scalars, type(self._first)
@@ -336,11 +350,14 @@ class GroupBuffer:
     """A buffer for a combine function, which needs Python objects: a list of values for each key.
 
     Pairs are encoded only after they have been combined. The size is therefore an estimate, which depends only on the
-    pairs.
+    pairs. As long as all pairs are (str, 1), they are counted in columns, which is faster than a dict.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.rows = 0
+        self._ones: KeyBuffer | None = KeyBuffer(0)  # Keys that are not counted yet. None after any other pair.
+        self._uncounted = 0
+        self._counts: list[Any] = []  # At most one batch of (key, count) rows.
         self._bytes, self._bytes_max = 0, bytes_max
         self._groups: dict[Any, list[Any]] = defaultdict(list)
         self._pickler = RowPickler()
@@ -355,9 +372,9 @@ class GroupBuffer:
         """Consume the next chunk of pairs, as `PairBuffer.fill` does."""
         count = 0
         while count < CHUNK and not self.is_full:
-            known, wanted = len(self._groups), min(self.rows + count + 1, _GROUPED_STEP)
-            taken = self._read(islice(source, wanted))
-            self._bytes += 8 * taken + _key_bytes(list(islice(reversed(self._groups), len(self._groups) - known)))
+            wanted = min(self.rows + count + 1, _GROUPED_STEP)
+            taken = self._read_step(islice(source, wanted))
+            self._bytes += 8 * taken
             count += taken
             if taken < wanted:
                 break
@@ -368,26 +385,66 @@ class GroupBuffer:
         self.rows += count
         return count
 
+    def _read_step(self, pairs: Iterator[Any]) -> int:
+        keys: list[str] = []
+        if self._ones is not None:
+            rest = _read_counts(pairs, 1, keys)
+            if keys:
+                self._ones.add(keys, are_strings=True)
+                self._uncounted += len(keys)
+            if self._uncounted * _GROUP_BYTES + self._ones.bytes >= self._bytes_max:
+                self._count_ones()
+            if rest is None:
+                return len(keys)
+            self._group_ones()
+            pairs, self._ones = rest, None
+        known = len(self._groups)
+        count = self._read(pairs)
+        self._bytes += _key_bytes(list(islice(reversed(self._groups), len(self._groups) - known)))
+        return len(keys) + count
+
+    def _count_ones(self) -> None:
+        """Add the uncounted keys to the counts, and reserve memory for the groups that new keys will become."""
+        if self._ones is None or not self._uncounted:
+            return
+        counts = fold_rows(concat_rows([*self._counts, count_rows(self._ones.take().encoded)]), Count())
+        for sign, rows in [(1, counts), *((-1, earlier) for earlier in self._counts)]:
+            self._bytes += sign * (_GROUP_BYTES * len(rows) + rows_bytes(rows))
+        self._counts, self._uncounted = [counts], 0
+
+    def _group_ones(self) -> None:
+        self._count_ones()
+        for rows in map(sort_rows, self._counts):  # Sorted, because the order of Arrow's groups is unspecified.
+            counts = values_list(rows.column("value"))
+            self._groups.update(zip(keys_of(rows).to_list(), map([1].__mul__, counts), strict=True))
+        self._counts = []
+
     def _read(self, pairs: Iterator[Any]) -> int:
         """Add pairs until the buffer is full, and return their count."""
-        groups, count, one = self._groups, 0, 1
+        groups, count, objects = self._groups, 0, 0
         for pair in pairs:
             count += 1
             try:
                 key, value = pair if type(pair) is tuple else _checked_pair(pair)
-                if value is one:  # The most common value, which takes no memory.
-                    groups[key].append(value)
-                    continue
                 values = groups[key]
             except (TypeError, ValueError):  # Not a pair, or an unhashable key.
                 values = groups[normalize_key(_checked_pair(pair)[0])]
             if type(value) in _SMALL:
                 values.append(value)
-                self._bytes += _OBJECT_BYTES
-            else:
-                self._bytes += self._append_copy(values, value)
-                if self._bytes >= self._bytes_max:
-                    break
+                objects += 1
+                continue
+            if type(value) is tuple:
+                for item in value:
+                    if type(item) not in _SMALL:
+                        break
+                else:
+                    values.append(value)
+                    objects += 1 + len(value)
+                    continue
+            self._bytes += self._append_copy(values, value)
+            if self._bytes >= self._bytes_max:
+                break
+        self._bytes += _OBJECT_BYTES * objects
         return count
 
     def _append_copy(self, values: list[Any], value: Any) -> int:
@@ -409,13 +466,14 @@ class GroupBuffer:
 
     def take(self) -> dict[Any, list[Any]]:
         """Return the values of each key, and clear the buffer."""
+        self._group_ones()
         groups, self._groups, self._bytes, self.rows = self._groups, defaultdict(list), 0, 0
         return groups
 
 
 def _key_bytes(keys: list[Any]) -> int:
     """Estimate the memory of new keys in a GroupBuffer. Raises UnsupportedKey."""
-    size, items = _CACHE_ENTRY_BYTES // 2 * len(keys), keys
+    size, items = _GROUP_BYTES * len(keys), keys
     while items:
         kinds = set(map(type, items))
         if not kinds <= _KEY_TYPES:

@@ -211,7 +211,7 @@ class FunctionCombiner(NoCombiner):
         self, buffer: PairBuffer, function: Any, bytes_max: int, caller: Groups, *, sorts_values: bool
     ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
-        self._groups, self._caller = GroupBuffer(bytes_max), caller
+        self._groups, self._caller = GroupBuffer(bytes_max * 3 // 2), caller  # Combined rows need less memory.
         self._function, self._sorts_values = prepare_function(function), sorts_values
         self._rows_in = self._rows_out = 0
 

@@ -120,8 +120,11 @@ def check_user_combine(maps: list[Pairs], reducers: int) -> None:
 
 
 @settings(max_examples=30, deadline=None)
-@given(maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=3))
-def check_identity_combine(maps: list[Pairs]) -> None:
+@given(
+    maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=3), words=st.text("ab\x06", max_size=60)
+)
+def check_identity_combine(maps: list[Pairs], words: str) -> None:
+    maps = [[*((word, 1) for word in words), *pairs] for pairs in maps]
     outputs, _ = run(maps, 2, collect, Each())
     assert_output(outputs, model(maps))
 
