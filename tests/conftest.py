@@ -30,9 +30,10 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures.
 
-    The CPU-bound simulations start first, in one process, while the other processes run I/O-bound tests.
+    The CPU-bound simulations start first, in one process, while the other processes run I/O-bound tests. The
+    directories that share a cluster follow, so that the run does not end with one process working through them.
     """
-    items.sort(key=lambda item: _SIMULATION not in item.path.parents)
+    items.sort(key=lambda item: (_SIMULATION not in item.path.parents, item.path.parent.parts[-2:] not in _SHARING))
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
         if _SIMULATION in item.path.parents:

@@ -18,6 +18,7 @@ def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)
 
 
+@pytest.mark.extended
 def test_installation_succeeds_in_fresh_clone(tmp_path: Path) -> None:
     """Unlike the other tests, this one installs from the package index, as a new user would."""
     clone = tmp_path / "clone"

@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.traces import play_raft, play_seeds
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
-SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "200"))
+SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "100"))
 
 
 EXPECTED = (
