@@ -13,8 +13,8 @@ Grouping, sorting and hashing use these bytes. Two keys are equal if a dict trea
 An instance of a subclass, such as an IntEnum or a named tuple, is encoded as the equal built-in value, and so are numpy
 scalars and pandas timestamps. Other types are rejected, as are subclasses that define their own equality.
 
-The encoding discards types and zones, so only the types in DECODABLE can be recovered from it. The shuffle stores a
-pickle beside any other key.
+The encoding discards types and zones, so only the types in DECODABLE and tuples of strings can be recovered from it.
+The shuffle stores a pickle beside any other key.
 
 A str is encoded as the byte 0x06 followed by its UTF-8, so joining strings with "\\x06" encodes a whole list at once.
 """
@@ -48,6 +48,8 @@ _MINUS_INFINITY, _INFINITY, _NAN = _NUMBER + b"\x7e", _NUMBER + b"\x82", _NUMBER
 _MORE = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
 
 _STR_TAG = _STR.decode()
+_NEXT_STR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and between two tuples of strings.
+_NEXT_TUPLE = f"\x00\x00{_TUPLE.decode()}{_STR_TAG}"
 _BIG = struct.Struct(">Q")
 _TOP = 1 << 63
 _EPOCH, _UTC_EPOCH = datetime(1, 1, 1), datetime(1, 1, 1, tzinfo=UTC)
@@ -271,9 +273,20 @@ def has_native_order(keys: Sequence[Any]) -> bool:
     return True
 
 
+def are_decodable(keys: Sequence[Any], encoded: Any) -> bool:
+    """Return True if `decode_keys` can recover these keys from `encoded`, the result of `encode_keys`."""
+    kinds = set(map(type, keys))
+    if kinds != {tuple}:
+        return kinds <= DECODABLE
+    are_strings = all(keys) and {str}.issuperset(map(type, chain.from_iterable(keys)))
+    return are_strings and 0xFF not in np.frombuffer(encoded.buffers()[2], np.uint8)  # No zero byte was escaped.
+
+
 def decode_key(data: bytes) -> Any:
-    """Decode one key of a type in DECODABLE."""
+    """Decode one decodable key."""
     tag, body = data[:1], data[1:]
+    if tag == _TUPLE:
+        return tuple(body[1:-2].decode("utf-8", "surrogatepass").split(_NEXT_STR))
     if tag == _STR:
         return body.decode("utf-8", "surrogatepass")
     if tag == _BYTES:
@@ -428,7 +441,7 @@ def without_tags(column: Any) -> Any:
 
 
 def decode_keys(column: Any) -> list[Any]:
-    """Decode a column (pa.BinaryArray) of keys whose types are in DECODABLE."""
+    """Decode a column (pa.BinaryArray) of decodable keys."""
     count = len(column)
     if count < _FEW_KEYS:
         return list(map(decode_key, column.to_pylist()))
@@ -438,6 +451,9 @@ def decode_keys(column: Any) -> list[Any]:
     tag = tags[:1].tobytes() if (tags == tags[0]).all() else b""
     if tag == _STR and len(texts := str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)) == count:
         return texts
+    if tag == _TUPLE:
+        bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_NEXT_TUPLE)
+        return list(map(tuple, map(str.split, bodies, repeat(_NEXT_STR))))
     if tag == _NUMBER and len(raw) == 10 * count:  # Larger ints have longer encodings.
         words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_TOP)
         return words.view(np.int64).tolist()  # type: ignore[no-any-return]

@@ -122,6 +122,7 @@ EQUAL_KEYS = [
     [math.nan, Decimal("NaN")],
     ["a", Letter.A],
     [_NOON, _NOON.astimezone(ZoneInfo("Europe/Berlin")), _NOON.astimezone(timezone(timedelta(hours=-5)))],
+    [("a", "a"), (Letter.A, "a"), Point("a", "a")],
     [("a", 1), (Letter.A, 1.0), Point("a", True)],
 ]
 OTHER_KEYS = ["b", "", "\x06", "é", "\udc80", None, b"a", 0.1, _NOON.date(), _NOON.replace(tzinfo=None), ("a",), ()]

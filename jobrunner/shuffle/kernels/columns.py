@@ -25,8 +25,8 @@ import pyarrow.compute as pc
 from jobrunner.arrow import binary_column, binary_scalar, number_column, numbers_of
 from jobrunner.formats.values.object_reuse import IMMUTABLE
 from jobrunner.functions.keys import (
-    DECODABLE,
     UnsupportedKey,
+    are_decodable,
     decode_keys,
     encode_key,
     encode_keys,
@@ -89,7 +89,7 @@ class KeyColumns(msgspec.Struct, frozen=True):
 def key_columns(keys: Sequence[Any]) -> KeyColumns:
     """Encode a list of keys. Raises UnsupportedKey."""
     encoded = encode_keys(keys)
-    if DECODABLE.issuperset(map(type, keys)):
+    if are_decodable(keys, encoded):
         return KeyColumns(encoded)
     pickler = RowPickler()
     try:

@@ -35,7 +35,7 @@ from jobrunner.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuf
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
-_TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed a quarter of the rows after this many.
+_TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed half of the rows after this many.
 _SINGLES_MAX = 10_000  # Above this threshold, keys with a single value bypass the combine function.
 
 
@@ -217,7 +217,7 @@ class FunctionCombiner(NoCombiner):
 
     @property
     def buffer(self) -> PairBuffer | GroupBuffer:
-        pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 4 <= self._rows_in * 3
+        pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
         return self._groups if pays else self._buffer
 
     def opening(self) -> Iterable[Any]:

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from jobrunner.functions.keys import (
     UnsupportedKey,
+    are_decodable,
     decode_keys,
     encode_key,
     encode_keys,
@@ -105,6 +106,14 @@ def test_list_encoding_matches_single_key_encoding(kinds: list[Any], is_tuple: b
 def test_decodable_keys_round_trip(kind: Any, data: Any) -> None:
     some = data.draw(st.lists(kind, min_size=1, max_size=4)) * 33
     assert repr(decode_keys(encode_keys(some)[1:])) == repr(some[1:])
+
+
+@given(st.lists(st.lists(st.text("a\x00\x06\x0b\udc80", max_size=2), max_size=3).map(tuple), min_size=1, max_size=3))
+def test_tuples_of_strings_round_trip_if_decodable(some: list[tuple[str, ...]]) -> None:
+    for keys in (some, some * 33):
+        encoded = encode_keys(keys)
+        assert are_decodable(keys, encoded) == all(key and "\x00" not in "".join(key) for key in keys)
+        assert not are_decodable(keys, encoded) or decode_keys(encoded) == keys
 
 
 @pytest.mark.parametrize("value", [math.nan, ("a", (Decimal("NaN"),)), {1}, ("a", [1]), np.float32(1)])
