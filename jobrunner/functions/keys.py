@@ -56,6 +56,7 @@ _EPOCH, _UTC_EPOCH = datetime(1, 1, 1), datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
+_CACHED_CHARS = 64  # Longer Decimals are not cached.
 _FEW_KEYS = 32  # Below this count, keys are encoded individually to avoid the fixed cost of array operations.
 
 
@@ -377,6 +378,17 @@ def _cut_cells(cells: Any, width: int) -> Any:
     return pa.Array.from_buffers(pa.binary(), 2 * len(cells), [None, pa.py_buffer(offsets), pa.py_buffer(both)])
 
 
+def _encode_decimals(keys: Sequence[Decimal], nested: bool) -> Any:
+    """Encode Decimals through a cache, since amounts repeat. It is keyed by text, because hashing a Decimal is slow."""
+    texts = list(map(Decimal.__str__, keys))
+    return binary_column(list(map(_encode_decimal_text, texts))) if max(map(len, texts)) < _CACHED_CHARS else None
+
+
+@lru_cache(maxsize=16_384)
+def _encode_decimal_text(text: str) -> bytes:
+    return _encode_decimal(Decimal(text), False)
+
+
 def _encode_dates(keys: Sequence[date], nested: bool) -> Any:
     return fixed_width(_cells(_DATE, np.fromiter(map(date.toordinal, keys), np.int64, len(keys))))
 
@@ -402,6 +414,7 @@ _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], Any]] = {
     bool: _encode_int_list,
     int: _encode_int_list,
     float: _encode_floats,
+    Decimal: _encode_decimals,
     str: _encode_strs,
     bytes: _encode_bytes_list,
     date: _encode_dates,

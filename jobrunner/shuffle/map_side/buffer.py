@@ -54,11 +54,11 @@ from jobrunner.shuffle.kernels.fold import fold_rows
 from jobrunner.shuffle.kernels.key_counts import count_rows
 from jobrunner.shuffle.kernels.sorting import sort_rows
 
-CHUNK = 2_000  # Pairs per chunk, sized to fit in the CPU cache.
+CHUNK = 4_000  # Pairs per chunk, sized to fit in the CPU cache.
 ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
 _INT64_END = 1 << 63
 _CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
-_GROUPED_STEP = 500  # Pairs between measurements of the new keys in a GroupBuffer.
+_LONG_STEP = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
 _FLAT_BYTES: dict[Any, int] = {tuple: 48, list: 64, set: 216, frozenset: 216}  # Estimated sizes without the items.
@@ -155,14 +155,15 @@ def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
 
 def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[Any] | None:
     """Append the keys of leading (str, `same`) pairs to `keys`. Return the remaining pairs, if there are any."""
+    type_, tuple_, str_ = type, tuple, str  # Locals are faster than built-ins.
     for pair in pairs:
-        if type(pair) is not tuple:
+        if type_(pair) is not tuple_:
             break
         try:
             key, value = pair
         except ValueError:
             break
-        if value is not same or type(key) is not str:
+        if value is not same or type_(key) is not str_:
             break
         keys.append(key)
     else:
@@ -206,12 +207,13 @@ class _Chunk:
 
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         keys, values, kind = self.keys, self._scalars, type(self._first)
+        type_, tuple_ = type, tuple
         for pair in pairs:
             try:
-                key, value = pair if type(pair) is tuple else _checked_pair(pair)
+                key, value = pair if type_(pair) is tuple_ else _checked_pair(pair)
             except ValueError:
                 break
-            if type(value) is not kind:
+            if type_(value) is not kind:
                 break
             keys.append(key)
             values.append(value)
@@ -242,6 +244,12 @@ class _Chunk:
                     break
             else:
                 values.append(value)
+
+    @property
+    def step(self) -> int:
+        """The number of pairs to read before the next size check."""
+        has_small_values = self._captured is None and type(self._first) in _SMALL
+        return _LONG_STEP if has_small_values else SIZE_CHECK_PAIRS
 
     @property
     def is_large(self) -> bool:
@@ -304,7 +312,7 @@ class PairBuffer:
         chunk.read(iter(first))
         wanted = 1
         while len(chunk.keys) == wanted < self._chunk_rows and not chunk.is_large:
-            wanted = min(wanted + SIZE_CHECK_PAIRS, self._chunk_rows)
+            wanted = min(wanted + chunk.step, self._chunk_rows)
             chunk.read(islice(source, wanted - len(chunk.keys)))
         self._keys.add(chunk.keys, are_strings=chunk.are_counts)
         self._add_values(chunk.values())
@@ -372,7 +380,7 @@ class GroupBuffer:
         """Consume the next chunk of pairs, as `PairBuffer.fill` does."""
         count = 0
         while count < CHUNK and not self.is_full:
-            wanted = min(self.rows + count + 1, _GROUPED_STEP)
+            wanted = min(self.rows + count + 1, _LONG_STEP)
             taken = self._read_step(islice(source, wanted))
             self._bytes += 8 * taken
             count += taken
@@ -502,6 +510,7 @@ class KeyBuffer:
 
     def add(self, keys: list[Any], *, are_strings: bool = False) -> None:
         """Encode and add keys. Pass `are_strings` if all are known to have the type str. Raises UnsupportedKey."""
+        are_strings = are_strings or (type(keys[0]) is str and countOf(map(type, keys), str) == len(keys))
         kinds = {str} if are_strings else set(map(type, keys))
         if kinds == {str} and (joined := encode_joined(keys)) is not None:
             self._joined.append(joined)

@@ -33,7 +33,7 @@ numbers = st.booleans() | integers | floats | st.decimals().filter(lambda key: n
 zones = st.sampled_from([UTC, timezone(timedelta(hours=2))])
 KINDS = [
     st.none(), st.booleans(), integers, st.integers(-9, 9), floats, numbers, texts, st.binary(max_size=8), st.dates(),
-    st.datetimes(), st.datetimes(timezones=zones),
+    st.datetimes(), st.datetimes(timezones=zones), st.decimals().filter(lambda key: not key.is_snan()),
 ]  # fmt: skip
 keys = st.recursive(st.one_of(KINDS), lambda inner: st.lists(inner, max_size=3).map(tuple), max_leaves=6)
 
