@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 _SETUP = StageName(TaskKind.SETUP.value)
 COMPARE_EVERY = 8  # Divergence persists, so sampling entries is enough to detect it.
 # Caches, derived fields, and transient results of a single entry.
-_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "_number_counts", "queued", "lines", "begun")
+_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "_number_counts", "queued", "setup_queues", "begun")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
 _NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
 
