@@ -408,7 +408,7 @@ class GroupBuffer:
             pairs, self._ones = rest, None
         known = len(self._groups)
         count = self._read(pairs)
-        self._bytes += _key_bytes(list(islice(reversed(self._groups), len(self._groups) - known)))
+        self._bytes += _key_bytes(_keys_after(self._groups, known))
         return len(keys) + count
 
     def _count_ones(self) -> None:
@@ -416,8 +416,7 @@ class GroupBuffer:
         if self._ones is None or not self._uncounted:
             return
         counts = fold_rows(concat_rows([*self._counts, count_rows(self._ones.take().encoded)]), Count())
-        for sign, rows in [(1, counts), *((-1, earlier) for earlier in self._counts)]:
-            self._bytes += sign * (_GROUP_BYTES * len(rows) + rows_bytes(rows))
+        self._bytes += _counts_bytes(counts) - sum(map(_counts_bytes, self._counts))
         self._counts, self._uncounted = [counts], 0
 
     def _group_ones(self) -> None:
@@ -477,6 +476,16 @@ class GroupBuffer:
         self._group_ones()
         groups, self._groups, self._bytes, self.rows = self._groups, defaultdict(list), 0, 0
         return groups
+
+
+def _keys_after(table: dict[Any, Any], known: int) -> list[Any]:
+    """Return the keys after the first `known`, in insertion order, without iterating over the earlier ones."""
+    return list(islice(reversed(table), len(table) - known))[::-1]
+
+
+def _counts_bytes(counts: Any) -> int:
+    """Estimate the memory of the groups that (key, count) rows will become, without their values."""
+    return _GROUP_BYTES * len(counts) + rows_bytes(counts)
 
 
 def _key_bytes(keys: list[Any]) -> int:
@@ -574,8 +583,8 @@ class _KeyCache:
         """Return the index of each key, adding new ones. Raises TypeError for an unhashable key, or UnsupportedKey."""
         indices = np.fromiter(map(self._indices.__getitem__, keys), np.int32, len(keys))
         self._lookups += len(keys)
-        if new := list(islice(reversed(self._indices), len(self._indices) - len(self._sizes))):
-            columns = key_columns(new[::-1])
+        if new := _keys_after(self._indices, len(self._sizes)):
+            columns = key_columns(new)
             self._columns.append(columns)
             self._sizes.frombytes(columns.sizes().tobytes())
             self.bytes += 2 * columns.bytes + _CACHE_ENTRY_BYTES * len(new)
