@@ -31,7 +31,7 @@ from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.inputs import FileInputFormat, ReadContext
-from jobrunner.formats.registry import input_format, output_format
+from jobrunner.formats.registry import input_format, output_format, require_extras
 from jobrunner.functions.decorators import is_batch, takes_split
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
@@ -130,6 +130,7 @@ def prepare(
     use_config_dir(settings.storage.config_dir)
 
     spec = validate(job, request)
+    _check_extras(spec)
     output = _check_output(spec, settings)
 
     listing = _list_input(spec, settings)
@@ -207,6 +208,11 @@ def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
             "output_format": output_format(job.output_format),
         }
     )
+
+
+def _check_extras(spec: "JobSpec") -> None:
+    outputs = (output_format(stage.output_format or spec.output_format) for stage in spec.stages if stage.output)
+    require_extras([*(source.format for source in spec.sources), *outputs])
 
 
 def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, ClassVar, TypeVar, cast
 import msgspec
 
 from jobrunner.errors import BadInput, JobrunnerError, SpecError, TaskError
+from jobrunner.extras import Extra
 from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, detect_compression
 from jobrunner.formats.lazy import arrow, compression, object_reuse, pa, value_batches
 from jobrunner.ids import RecordPosition
@@ -137,11 +138,13 @@ class InputFormat:
 
     A format object is pickled and ships with the job, like a map function.
 
-    preload: Modules that workers import once per job, before they fork the processes that run tasks.
+    preload:        Modules that workers import once per job, before they fork the processes that run tasks.
+    required_extra: For a built-in format, the extra that submitters and workers must have installed.
     """
 
     __slots__ = ()
     preload: ClassVar[tuple[str, ...]] = ()
+    required_extra: ClassVar[Extra | None] = None
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         """Divide the job's input into splits, one per map task. Runs in the submitter.

@@ -18,6 +18,7 @@ from typing import Any, BinaryIO, ClassVar, Protocol, cast
 import msgspec
 
 from jobrunner.errors import SpecError, TaskError
+from jobrunner.extras import Extra
 from jobrunner.formats.inputs import FileInputFormat, read_whole
 from jobrunner.formats.lazy import compression, object_reuse
 from jobrunner.spec.plan_values import InputFile, OutputPlan
@@ -101,12 +102,14 @@ class OutputFormat:
     extension:           The end of the part files' names, such as ".avro".
     is_text:             If true, `output.compression` applies, and `jobrunner run` prints the parts verbatim.
     has_line_per_record: If true, `jobrunner verify` counts lines. It does so for built-in formats only.
+    required_extra:      For a built-in format, the extra that submitters and workers must have installed.
     """
 
     __slots__ = ()
     extension: ClassVar[str]
     is_text: ClassVar[bool] = False
     has_line_per_record: ClassVar[bool] = False
+    required_extra: ClassVar[Extra | None] = None
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         """Return a writer for one part, which may have no pairs. `stream` supports `write` and `tell`, but not `seek`.

@@ -13,6 +13,7 @@ import inspect
 import pickle
 import re
 import sys
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -65,6 +66,13 @@ def output_format(value: object) -> OutputFormat:
         raise SpecError(f"output_format: found {found}, allowed: an extension of letters and digits, such as '.avro'")
     format.check_output_options()
     return format
+
+
+def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
+    """Raise SpecError if a format needs an extra that is not installed. For `where`, see `Extra.require`."""
+    for format in formats:
+        if format.required_extra:
+            format.required_extra.require(f"the format {type(format).__name__}", where=where)
 
 
 def _resolve(key: str, value: object, kind: type) -> Any:

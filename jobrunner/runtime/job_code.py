@@ -12,7 +12,7 @@ from importlib.util import find_spec
 import msgspec
 
 from jobrunner import system
-from jobrunner.formats.registry import load_format
+from jobrunner.formats.registry import load_format, require_extras
 from jobrunner.functions.decorators import is_batch
 from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import JobPlan, decode_plan
@@ -108,7 +108,10 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         os.chdir(directory)
     stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
     code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
-    for source in code.plan_with_formats().sources:
+    plan = code.plan_with_formats()
+    outputs = [output.format for output in (plan.output, *plan.outputs.values())]
+    require_extras([*(source.format for source in plan.sources), *outputs], where="on this worker")
+    for source in plan.sources:
         for module in source.format.preload:
             importlib.import_module(module)
     if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
