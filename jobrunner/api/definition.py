@@ -15,7 +15,8 @@ from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, output_format
 from jobrunner.formats.text import Text
-from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
+from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split
+from jobrunner.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
@@ -86,9 +87,12 @@ class Step:
     partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
                  sort the output across all parts.
     sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
+    concurrency: Calls of an `async def` map function that may be in flight in each task. Defaults to 16.
+    rate_limit:  Calls of `map` per second, in all tasks together, including retries and speculative attempts.
 
     Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
-    which may yield pairs.
+    which may yield pairs. Its `setup_slot` method runs once in each process, and the attributes that it assigns are set
+    on the object of every task. `map` may be async; its results keep the order of the input.
 
     Raises SpecError if an argument is invalid or the arguments are incompatible.
     """
@@ -98,6 +102,8 @@ class Step:
     combine: Any = None
     partition: Callable[..., int] | TotalOrder | None = None
     sort_values: bool = False
+    concurrency: int | None = None
+    rate_limit: float | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.map):
@@ -111,6 +117,9 @@ class Step:
         if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
             allowed = "a function of key and number of reducers, TotalOrder(), or None"
             raise _invalid("partition", self.partition, allowed)
+        for key in ("reduce", "combine", "partition"):
+            if is_async(getattr(self, key)):
+                raise SpecError(f"{key}: found an async function, allowed: only as map; add a Step that maps the pairs")
         self._check_builtin_reducers()
         if isinstance(self.map, WordCounter) and (
             self.reduce is None or (isinstance(self.reduce, BuiltinReducer) and not isinstance(self.reduce, Sum))
@@ -183,6 +192,8 @@ class JobDefinition:
     memory: int | str | None = None
     gpus: int | None = None
     reuse_processes: bool = False
+    concurrency: int | None = None
+    rate_limit: float | None = None
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
     _graph: "tuple[StageNode, ...]" = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
     _named: dict[tuple[int, str], InputFormat] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -217,9 +228,40 @@ class JobDefinition:
         for number, step in enumerate(self.chain[1:], 2):
             _check_later_step(step, number, reads_files=number - 1 in roots)
         maps = [source.map for source in self.sources] + [step.map for step in self.chain[1:]]
+        self._check_limits()
         if self.on_error != "fail" and any(is_batch(function) or takes_split(function) for function in maps):
             reason = "because a map function takes many records at once"
             raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail', {reason}")
+
+    def _check_limits(self) -> None:
+        maps = self._maps()
+        check_call_limits(self.concurrency, self.rate_limit, [function for some in maps for function in some])
+        for step, functions in zip(self.chain, maps, strict=True):
+            check_call_limits(step.concurrency, step.rate_limit, functions)
+            if step.rate_limit is not None and self.rate_limit is not None:
+                raise SpecError("rate_limit: given for both the job and a step, allowed: one or the other")
+
+    def _maps(self) -> list[list[Any]]:
+        """Return the map functions of each step. The first has one for each input."""
+        maps: list[list[Any]] = [[step.map] for step in self.chain]
+        return maps if self._graph else [[source.map for source in self.sources], *maps[1:]]
+
+    def limits_of(self, number: int) -> CallLimits | None:
+        """Return the limits on the map function of the step with this index, or None if it has none."""
+        step = self.chain[number]
+        concurrency = step.concurrency or self.concurrency or 0
+        if step.rate_limit is not None:
+            return CallLimits(concurrency, float(step.rate_limit), group=number + 1)
+        if self.rate_limit is not None:
+            has_async = any(is_async(function) for some in self._maps() for function in some)
+            return CallLimits(concurrency, float(self.rate_limit), is_async_only=has_async)
+        return CallLimits(concurrency) if concurrency else None
+
+    @property
+    def keeps_processes(self) -> bool:
+        """True if a process may run several tasks although the job's functions keep state."""
+        others = [(step.reduce, step.combine, step.partition) for step in self.chain]
+        return self.reuse_processes or any(has_slot_setup(one) for some in (*self._maps(), *others) for one in some)
 
     @property
     def first(self) -> Step:
@@ -293,6 +335,24 @@ def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) ->
 
     is_builtin = isinstance(step.reduce, BuiltinReducer)
     return StageNode(name, number, True, parents, sort_values=step.sort_values, has_builtin_reducer=is_builtin)
+
+
+def check_call_limits(concurrency: object, rate_limit: object, functions: Sequence[Any]) -> None:
+    """Raise SpecError unless these limits are valid for at least one of the map functions. None means no limit."""
+    if concurrency is not None:
+        if isinstance(concurrency, bool) or not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
+            raise _invalid("concurrency", concurrency, f"an integer from 1 to {CONCURRENCY_MAX}")
+        if not any(is_async(function) and not takes_split(function) for function in functions):
+            raise SpecError(
+                f"concurrency: found {concurrency}, allowed: only with an `async def` function of a record or a batch; "
+                "it can run blocking code with `await asyncio.to_thread(function, record)`"
+            )
+    if rate_limit is not None:
+        is_number = isinstance(rate_limit, int | float) and not isinstance(rate_limit, bool)
+        if not (is_number and RATE_MIN <= cast(float, rate_limit) <= RATE_MAX):
+            raise _invalid("rate_limit", rate_limit, f"calls per second, from {RATE_MIN:g} to {RATE_MAX:g}")
+        if any(map(takes_split, [function for function in functions if is_async(function)] or functions)):
+            raise SpecError("rate_limit: found a @whole_split function, allowed: a function of a record or a batch")
 
 
 def _check_later_step(step: Step, number: int, *, reads_files: bool) -> None:

@@ -10,15 +10,16 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from jobrunner.api.definition import Step
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import encode_key
+from jobrunner.functions.slot_state import new_slot
 from jobrunner.functions.total_order import cut_points
 from jobrunner.functions.user_function import function_name, prepare_map
 from jobrunner.ids import AttemptId, JobId, StageName
+from jobrunner.planner.code_bundle import StepCode
 from jobrunner.runtime.inputs import MapInput, split_info
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
@@ -34,7 +35,7 @@ _KEYS_MAX = 200_000
 
 
 def sample_cuts(
-    step: Step,
+    step: StepCode,
     plan: InputPlan,
     listing: Listing,
     *,
@@ -55,7 +56,7 @@ def sample_cuts(
 
 
 def cuts_of_sample(
-    step: Step,
+    step: StepCode,
     plan: InputPlan,
     open_sample: Callable[[Task, BadRecords], MapInput],
     *,
@@ -67,7 +68,7 @@ def cuts_of_sample(
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
-            with running(task):
+            with running(task), new_slot():
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
                 mapped = MapRunner(open_sample(task, bad), prepare_map(step), task)
                 keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
@@ -132,6 +133,9 @@ class _FirstRecords(RecordReader):
 
     def position(self, record: int) -> Any:
         return self._source.position(record)
+
+    def positions(self, count: int) -> Any:
+        return self._source.positions(count)
 
     def __iter__(self) -> Iterator[Any]:
         return _first(self._source)

@@ -42,6 +42,10 @@ class Job(JobDefinition):
                    "keep" also writes it to `_bad_records/` in the output. `input.bad_records_max` limits their number.
     reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
                    model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
+                   A class with a `setup_slot` method implies this.
+    concurrency:   Calls of an `async def` map function that may be in flight in each task. Defaults to 16.
+    rate_limit:    Calls per second in the whole job, including retries and speculative attempts. It limits all async
+                   map functions together, or all map functions if none is async. A Step can have its own instead.
 
     Raises SpecError if an argument is invalid or the arguments are incompatible.
     """

@@ -27,7 +27,7 @@ from jobrunner.api.cluster_connection import ClusterConnection
 from jobrunner.api.definition import JobDefinition, read_resource_request
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.secret_masking import mask_params, program_command
-from jobrunner.api.shipping.pickling import pack_job
+from jobrunner.api.shipping.pickling import pack_job, step_codes
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.inputs import FileInputFormat, ReadContext
@@ -355,7 +355,7 @@ def _plan(
         shown_params=mask_params(spec.params),
         command=request.command,
         shown_sources=_shown_sources(spec),
-        brings_files=bool(job.files or job.archives or job.requirements or job.reuse_processes),
+        brings_files=bool(job.files or job.archives or job.requirements or job.keeps_processes),
         seeds=draw_seeds(),
     )
     if built.submit.not_promised:
@@ -387,7 +387,7 @@ def _sample_cuts(
 
     with files_here(open_code(code).files):
         return sample_cuts(
-            job.first,
+            step_codes(job)[0],
             input_plans(spec, settings)[0],
             listing,
             reducers=spec.reducers,

@@ -113,6 +113,14 @@ def _job_overrides(
         typer.Option("--memory", metavar="SIZE", help="Memory per task, such as 4GiB.  [default: one slot's share]"),
     ] = None,
     gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
+    concurrency: Annotated[
+        int | None,
+        typer.Option("--concurrency", metavar="N", help="Calls of an async map in flight per task.  [default: 16]"),
+    ] = None,
+    rate_limit: Annotated[
+        float | None,
+        typer.Option("--rate-limit", metavar="N", help="Map calls per second in the whole job.  [default: no limit]"),
+    ] = None,
 ) -> None:
     """The options that override the Job fields of the same names. A list extends the job's own."""
 

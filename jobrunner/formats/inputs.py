@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from copy import copy
 from functools import lru_cache
 from itertools import chain
 from typing import Any, BinaryIO, ClassVar, TypeVar, cast
@@ -131,6 +132,21 @@ class RecordReader:
     def position(self, record: int) -> RecordPosition | None:
         """Return the position of a record, given its index in the last list or batch, or None if it is unknown."""
         return None
+
+    def positions(self, count: int) -> RecordReader:
+        """Return a reader whose `position` still refers to the last list, of `count` records, after the next is read.
+
+        Async map functions need this. Override it if `position` is too slow to be called for every record.
+        """
+        return _KnownPositions([self.position(record) for record in range(count)])
+
+
+class _KnownPositions(RecordReader):
+    def __init__(self, positions: list[RecordPosition | None]) -> None:
+        self._positions = positions
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._positions[record]
 
 
 class InputFormat:
@@ -337,6 +353,11 @@ class _FormatReader(RecordReader):
 
     def position(self, record: int) -> RecordPosition:
         return self._reader.position(record) or RecordPosition(self._start.url, -1)
+
+    def positions(self, count: int) -> RecordReader:
+        frozen = copy(self)
+        frozen._reader = self._reader.positions(count)
+        return frozen
 
     def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         raise NotImplementedError

@@ -121,6 +121,11 @@ class LineReader(RecordReader):
             at = self._data.index(b"\n", at) + 1
         return RecordPosition(self.url, self._offset + at)
 
+    def positions(self, count: int) -> RecordReader:
+        frozen = copy(self)
+        frozen._progress = copy(self._progress)
+        return frozen
+
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
         """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
         if self.skip_record is None:

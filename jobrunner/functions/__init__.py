@@ -6,5 +6,7 @@ context         `task()`, `counter()` and `param()`
 total_order     range partitioning
 keys            the order-preserving key encoding
 user_function   invocation of user functions and validation of their results
+slot_state      what outlives a task: `setup_slot()` and the event loop
+rate_limit      the schedule of calls under `rate_limit`
 pickling        pickling of keys and values as rows
 """

@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from numbers import Number
 from typing import Any, NoReturn
@@ -62,6 +63,10 @@ class SharedSplit(msgspec.Struct, frozen=True):
     path = start = length = property(_refuse)
 
 
+# Overrides `Task.split` in a call of an async function, because the task has read further records in the meantime.
+record_split: ContextVar[SplitInfo | SharedSplit | None] = ContextVar("record_split")
+
+
 class Counter(msgspec.Struct):
     """An integer summed over all tasks of the job. Discarded attempts are not included."""
 
@@ -91,13 +96,13 @@ class Task:
     attempt_id: AttemptId
     param_texts: InitVar[dict[str, str]]
     scratch: str  # Path of `scratch_directory`, which is created on first use.
-    split: SplitInfo | SharedSplit | None = None  # None in reduce tasks and in later steps.
     on_progress: Callable[[], None] = lambda: None
     counters: dict[str, Counter] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
     parameters: TaskParams = field(init=False)
     # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
+    _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, param_texts: dict[str, str]) -> None:
@@ -108,6 +113,15 @@ class Task:
     def params(self) -> dict[str, str]:
         """A copy of all job parameters, as strings."""
         return dict(self.parameters.read_all())
+
+    @property
+    def split(self) -> SplitInfo | SharedSplit | None:
+        """The byte range that contains the current record. None in reduce tasks and in later steps."""
+        return record_split.get(self._split)
+
+    @split.setter
+    def split(self, split: SplitInfo | SharedSplit | None) -> None:
+        self._split = split
 
     @property
     def job(self) -> JobId:

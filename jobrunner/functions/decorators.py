@@ -16,6 +16,8 @@ function call per record. Any state that it accumulates must fit in the attempt'
 User modules import this module, so it must not import anything heavy.
 """
 
+import inspect
+from functools import partial
 from typing import Any, TypeVar
 
 _MARK = "__jobrunner_batch__"
@@ -53,3 +55,17 @@ def blocks(function: Function) -> Function:
 
 def takes_blocks(function: Any) -> bool:
     return getattr(function, _BLOCKS_MARK, False) is True
+
+
+def is_async(function: Any) -> bool:
+    """Return whether a function, or the `__call__` method of a class or an object, is defined with `async def`."""
+    while isinstance(function, partial):
+        function = function.func
+    if callable(function) and not inspect.isroutine(function):
+        function = (function if isinstance(function, type) else type(function)).__call__
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def has_slot_setup(function: Any) -> bool:
+    """Return whether this is a class or an object with a `setup_slot` method."""
+    return callable(getattr(function, "setup_slot", None))

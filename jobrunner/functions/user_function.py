@@ -14,8 +14,9 @@ import copy
 import dis
 import inspect
 import os
+import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
 from operator import index
 from types import CodeType, GeneratorType
@@ -24,8 +25,11 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import TaskError
-from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
+from jobrunner.functions.context import PROGRESS_S, task
+from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split
+from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count
+from jobrunner.functions.slot_state import slot_state
 
 _PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
@@ -56,6 +60,8 @@ class UserFunction(msgspec.Struct, frozen=True):
     blocks: bool = False  # A batch function that takes complete lines as bytes.
     whole: bool = False  # Called once, with an iterator of records.
     counted: bool = False
+    is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
+    limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -96,7 +102,10 @@ class UserFunction(msgspec.Struct, frozen=True):
         return _tables(self.call(batch))
 
     def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
-        result = function() if function is not None else None
+        return self.items(function() if function is not None else None, part)
+
+    def items(self, result: Any, part: str = "") -> Iterable[Any]:
+        """Return the pairs or tables in the result of a call. Raises BadResult."""
         if self.batch:
             return _tables(result, part)
         return items_of(result, part, counted=self.counted)
@@ -158,6 +167,8 @@ def _is_plain_generator(function: Any) -> bool:
 def _remedy(result: Any, *, counted: bool) -> str | None:
     """Return a suggested fix, or None if the result is valid."""
     one = "`yield key`, or return [key]" if counted else "`yield key, value`, or return [(key, value)]"
+    if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+        return "define the map function itself with `async def`, and await this; functools.partial() binds arguments"
     if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
         return "only a @batch function may return tables, and they must be pyarrow tables"
     if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
@@ -222,19 +233,59 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
     """
     if inspect.isroutine(function):
         return _prepare_routine(function, counted)
-    instance = function() if isinstance(function, type) else copy.deepcopy(function)
+    # An async class may open connections anywhere, which needs a running event loop.
+    call = slot_state().call_in_loop if is_async(function) else _call_and_await
+    make = function if isinstance(function, type) else partial(copy.deepcopy, function)
+    instance = call(make)
+    if has_slot_setup(instance):
+        slot_state().set_up(function, instance, lambda method: _check_slot_setup(call(method), function))
+    setup, close = (getattr(instance, name, None) for name in ("setup", "close"))
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     return UserFunction(
         function_name(function),
         instance.__call__ if inspect.isfunction(method) else instance,  # Saves a lookup per record.
-        getattr(instance, "setup", None),
-        getattr(instance, "close", None),
+        None if setup is None else partial(call, setup),
+        None if close is None else partial(call, close),
         _is_plain_generator(method),
         is_batch(instance),
         takes_blocks(instance),
         takes_split(instance),
         counted,
+        is_async(instance),
     )
+
+
+def _call_and_await(method: Callable[[], Any]) -> Any:
+    result = method()
+    is_pending = inspect.iscoroutine(result) or inspect.isasyncgen(result)
+    return slot_state().call_in_loop(lambda: result) if is_pending else result
+
+
+def _check_slot_setup(result: Any, function: Any) -> None:
+    if inspect.isgenerator(result):  # Its body has not even run.
+        raise BadResult(f"{function_name(function)}: setup_slot() cannot yield; emit pairs from setup() instead")
+
+
+def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFunction:
+    """Return a prepared function that is subject to `limits`."""
+    if limits is None:
+        return function
+    if function.is_async:
+        return msgspec.structs.replace(function, limits=limits)
+    if not limits.rate or limits.is_async_only:
+        return function
+    call, limiter, progress = function.call, slot_state().limiter(limits), task().progress
+
+    def limited(record: Any) -> Any:
+        while (delay_s := limiter.take()) != 0:
+            if delay_s is None:
+                limiter.renew()
+            else:
+                time.sleep(min(delay_s, PROGRESS_S))
+            progress()
+        return call(record)
+
+    return msgspec.structs.replace(function, call=limited)
 
 
 @lru_cache(maxsize=16)
@@ -248,6 +299,7 @@ def _prepare_routine(function: Any, counted: bool) -> UserFunction:
         blocks=takes_blocks(function),
         whole=takes_split(function),
         counted=counted,
+        is_async=is_async(function),
     )
 
 
@@ -263,7 +315,8 @@ def combiner_of(step: Any) -> Any:
 
 def prepare_map(step: Any) -> UserFunction:
     """Prepare a step's map function. It may emit bare keys if they are only counted."""
-    return prepare_function(step.map, counted=isinstance(combiner_of(step), Count))
+    function = prepare_function(step.map, counted=isinstance(combiner_of(step), Count))
+    return with_limits(function, getattr(step, "limits", None))
 
 
 def function_name(function: Any) -> str:

@@ -16,6 +16,8 @@ from typing import Any
 import cloudpickle
 import msgspec
 
+from jobrunner.functions.rate_limit import CallLimits
+
 MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
 _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
 
@@ -39,6 +41,7 @@ class StepCode(msgspec.Struct, frozen=True):
     maps: tuple[Any, ...] = ()  # One per input, if inputs have different map functions. Overrides `map`.
     # Of the first step: the job's formats that are not built in, by input index or output name.
     formats: dict[int | str, Any] = {}
+    limits: CallLimits | None = None  # Of the map function.
 
     def for_source(self, source: int) -> "StepCode":
         """Return the functions for splits of this input."""

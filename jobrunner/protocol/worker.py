@@ -257,6 +257,25 @@ class Winners(Message, frozen=True):
     more: bool = False  # More winners follow in another page.
 
 
+RESERVE_TIMEOUT_S = 1.0  # An agent ignores a later response to ReserveCalls.
+
+
+class ReserveCalls(Message, frozen=True):
+    """Reserve up to `wanted` calls under a rate limit of a job (see functions/rate_limit.py). It is not logged."""
+
+    job: JobId
+    group: Natural
+    rate: float  # Calls per second.
+    wanted: Natural
+
+
+class CallsReserved(Message, frozen=True):
+    """The fields of a Reservation."""
+
+    delay_s: float
+    count: int
+
+
 # --- master to agent (pushed) ----------------------------------------------------------------------------------------
 
 CHAINED_MAX = 16  # Attempts that may be chained to one attempt. Their tokens directly follow its token.
@@ -344,4 +363,5 @@ class Instruct(Message, frozen=True, rename={"wants_heartbeat": "ask", "response
 AgentMessage = (
     RegisterWorker | Registered | WorkerHeartbeat | WorkerHeartbeatAck | Report | Reported | OfferBlocks | Offered
     | ReportLostOutput | GetMapOutputs | MapOutputs | GetWinners | Winners | Instruct | LeaveCluster
+    | ReserveCalls | CallsReserved
 )  # fmt: skip

@@ -4,9 +4,9 @@ A frame is a 4-byte little-endian length followed by a msgpack struct. File desc
 of their frame, so frames and descriptors arrive in the same order.
 
     agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
-    agent ──► slot:         ImportModules (spare slots only); ExecuteAttempt, on a separate socket
+    agent ──► slot:         ImportModules (spare slots only), CallsGranted; ExecuteAttempt, on a separate socket
     agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
-    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputFetched, Finished, LostInput
+    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputFetched, CallsWanted, Finished, LostInput
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -25,7 +25,7 @@ import msgspec
 from jobrunner import system
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Ended, LossKind, Start
+from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
 from jobrunner.rpc.tls import Certificates
 
 _LENGTH = struct.Struct("<I")
@@ -154,6 +154,14 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
 
 
+class CallsGranted(IpcMessage, frozen=True):
+    """The response to CallsWanted: the fields of a Reservation, or the reason why the masters refuse."""
+
+    delay_s: float
+    count: int
+    refusal: str = ""
+
+
 # --- slot to agent ---------------------------------------------------------------------------------------------------
 
 
@@ -165,6 +173,12 @@ class InputFetched(IpcMessage, frozen=True):
     """The attempt has fetched all of its input, so lost map output no longer affects it."""
 
     token: Token
+
+
+class CallsWanted(IpcMessage, frozen=True):
+    """The attempt needs permits under a rate limit. A slot has one such request pending at most."""
+
+    request: ReserveCalls
 
 
 class Finished(IpcMessage, frozen=True):
@@ -190,7 +204,7 @@ class LostInput(IpcMessage, frozen=True):
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
 ForkServerRequest = StartForkServer | ForkSlot | ImportModules
 FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
-AttemptEvent = ProgressMade | InputFetched | Finished | LostInput
+AttemptEvent = ProgressMade | InputFetched | CallsWanted | Finished | LostInput
 FromSlot = AttemptEvent | ModulesImported | ImportFailed
 
 encode = msgspec.msgpack.Encoder().encode

@@ -17,6 +17,7 @@ from jobrunner.errors import BadInput, JobrunnerError
 from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
 from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.lines import BatchReader, count_lines
 from jobrunner.formats.outputs import BadOutput, describe
 from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
@@ -181,7 +182,8 @@ class MapRunner:
 
     def tables(self) -> Iterator[Any]:
         """Yield the results of setup(), of the batch function for each batch, and of close()."""
-        return self.function.around(chain.from_iterable(self._map_batches()))
+        results = self._map_async() if self.function.is_async else self._map_batches()
+        return self.function.around(chain.from_iterable(results))
 
     def counters(self) -> dict[str, int]:
         """Return the attempt's nonzero counters."""
@@ -216,7 +218,10 @@ class MapRunner:
     def _results(self) -> Iterator[Iterable[Any]]:
         watch = ProgressMeter(self.task.progress).watch
         yield watch(self.function.opening())
-        yield from map(watch, self._map_split()) if self.function.whole else self._map_records(watch)
+        if self.function.is_async:
+            yield from self._map_async()
+        else:
+            yield from map(watch, self._map_split()) if self.function.whole else self._map_records(watch)
         self._leave_input()
         yield watch(self.function.closing())
 
@@ -247,13 +252,59 @@ class MapRunner:
             original = copy_if_mutable(record) if keeps else record  # The function may mutate it.
             try:
                 pairs = list(map(copy_pair_if_mutable, items_of(function.call(record), counted=function.counted)))
-            except (JobrunnerError, MemoryError, ImportError):  # Not caused by the record.
-                raise
             except Exception as error:
-                self.bad.unmapped(self._cursor.position(), original, summary(original_error(error)))
+                self._skip(original, error)
             else:
                 yield from pairs
             self.task.progress()
+
+    def _skip(self, record: Any, error: BaseException) -> None:
+        """Count the current record as bad, or raise `error` if the record has not caused it."""
+        if isinstance(error, JobrunnerError | MemoryError | ImportError) or not isinstance(error, Exception):
+            raise error
+        self.bad.unmapped(self._cursor.position(), record, summary(original_error(error)))
+
+    def _map_async(self) -> Iterator[Iterable[Any]]:
+        """Yield the results of concurrent calls in input order, with the cursor at the record of each."""
+        from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+
+        function, skips = self.function, self.bad.plan.on_error != "fail"
+        calls = AsyncCalls[Any](
+            function,
+            returned=function.items if function.batch else lambda it: map(copy_pair_if_mutable, function.items(it)),
+            yielded=function.items if function.batch else lambda pair: (copy_pair_if_mutable(pair),),
+            batches=function.batch,
+            skips=skips,
+        )
+        arguments = [(None, read_once(self._steps()))] if function.whole else self._located_arguments()
+        for located, items, error in calls.run(arguments):
+            if located is not None:
+                self._cursor.point_at(*located)
+            if error is None:
+                yield items
+            elif skips:
+                self._skip(located[2][0], error)
+            else:
+                raise error
+            if located is not None:
+                self._cursor.leave()
+        self._leave_input()
+
+    def _located_arguments(self) -> Iterator[tuple[tuple[RecordReader, int, list[Any]], Any]]:
+        """Yield each record or batch, after the arguments with which `RecordCursor.point_at` finds it again."""
+        if self.function.batch:
+            for source in self._input.batches():
+                for batch in phased("read", source.batches()):
+                    self._records += len(batch)
+                    yield (source.positions(1), 0, []), batch
+            return
+        keeps = self.bad.plan.on_error == "keep"
+        for source in self._input.records():
+            for records in phased("read", source):
+                positions = source.positions(len(records))
+                for index, record in enumerate(records):
+                    self._records += 1
+                    yield (positions, index, [copy_if_mutable(record) if keeps else record]), record
 
     def _map_batches(self) -> Iterator[Any]:
         for source in self._input.batches():

@@ -125,6 +125,10 @@ class RecordCursor:
         self._end, self._step, self._records = end, iter(records), records
         return self._step
 
+    def point_at(self, source: RecordReader, index: int, record: list[Any]) -> None:
+        """Make the record at `index` the current one. `record` contains it, or is empty for a batch."""
+        self._source, self._end, self._step, self._records = source, index + 1, iter(()), record
+
     def position(self) -> RecordPosition | None:
         """Return the position of the current record or batch, or None if it is not from a file."""
         if self._source is None:

@@ -6,7 +6,6 @@ Only the I/O differs from a real run: splits are lists of records, and output pa
 """
 
 import logging
-import random
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -15,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy.random
 
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
@@ -25,6 +23,7 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.outputs import as_pair
 from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.object_reuse import copy_if_mutable
@@ -32,6 +31,7 @@ from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
 from jobrunner.functions.pickling import register_classes
+from jobrunner.functions.slot_state import new_slot, random_state_kept
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.build import build_plan, input_plans
@@ -92,7 +92,7 @@ def run_inline(
     register_classes(snapshot.classes)
     isolated = Checkpoint(snapshot).isolated
     with (
-        _random_state_kept(),
+        random_state_kept(),  # Each task reseeds the generators.
         generators_borrowed(snapshot.generators.values()),
         files_here(open_code(packed).files),
         tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
@@ -100,8 +100,8 @@ def run_inline(
         with isolated():
             plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
         attempts = LocalAttempts(JobCode(plan, "", step_codes(job)), Path(home), storage=lists)
-        with isolated() if job.reuse_processes else nullcontext():
-            totals = _run_all(attempts.run if job.reuse_processes else isolated()(attempts.run), plan)
+        with isolated() if job.keeps_processes else nullcontext(), new_slot():
+            totals = _run_all(attempts.run if job.keeps_processes else isolated()(attempts.run), plan)
     if changed := snapshot.changed_values():
         warning = "%s: a task may have changed this object, which run_inline cannot undo; compare with Job.run()"
         logger.warning(warning, ", ".join(changed))
@@ -145,7 +145,8 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
     cuts = None
     if isinstance(job.first.partition, TotalOrder):
         reading = input_plans(spec, _SETTINGS)[0]
-        cuts = cuts_of_sample(job.first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
+        first = step_codes(job)[0]
+        cuts = cuts_of_sample(first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
     files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
     plan = build_plan(
         spec,
@@ -178,17 +179,6 @@ def _run_all(run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> Counter
         if written != (schema := schemas[plan.stage(attempt.stage).output]):
             run(msgspec.structs.replace(attempt, attempt=1), schema=schema)
     return totals
-
-
-@contextmanager
-def _random_state_kept() -> Iterator[None]:
-    """Save and restore the global random generators, which each task reseeds."""
-    python_state, numpy_state = random.getstate(), numpy.random.get_state(legacy=False)
-    try:
-        yield
-    finally:
-        random.setstate(python_state)
-        numpy.random.set_state(numpy_state)
 
 
 class _Lists(TaskStorage):
@@ -245,7 +235,7 @@ class _ListInput:
         return {}
 
 
-class _ListSource:
+class _ListSource(RecordReader):
     """An in-memory source of record lists or batches."""
 
     def __init__(self, parts: Iterable[Any]) -> None:
@@ -255,9 +245,6 @@ class _ListSource:
         return iter(self._parts)
 
     batches = __iter__
-
-    def position(self, record: int) -> None:
-        return None
 
 
 class _KeepingWriter:

@@ -20,6 +20,7 @@ from jobrunner.api.shipping.local_modules import find_modules, is_installed
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import is_built_in, output_format
+from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.planner.code_bundle import (
     Bundle,
@@ -61,7 +62,7 @@ def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, *, bytes_max: int, 
     files = _side_files(job, bytes_max)
     requirements = _requirements(job)
     texts = _function_sources(snapshot.codes, modules)
-    bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.reuse_processes)
+    bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.keeps_processes)
     sizes = {module.name: len(module.source) for module in modules}
     sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
     taken = sum(sizes.values()) + sum(map(len, texts.values()))
@@ -109,7 +110,7 @@ def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) ->
 
 def step_codes(job: JobDefinition) -> list[StepCode]:
     """Return the functions of each step."""
-    first, *later = map(_code_of, job.chain)
+    first, *later = (_code_of(step, job.limits_of(number)) for number, step in enumerate(job.chain))
     maps = tuple(source.map for source in job.sources)
     if len(set(map(id, maps))) > 1:
         first = msgspec.structs.replace(first, maps=maps)
@@ -124,9 +125,9 @@ def _custom_formats(job: JobDefinition) -> dict[int | str, Any]:
     return {key: format for key, format in formats.items() if not is_built_in(format)}
 
 
-def _code_of(step: Step) -> StepCode:
+def _code_of(step: Step, limits: CallLimits | None) -> StepCode:
     partition = None if isinstance(step.partition, TotalOrder) else step.partition
-    return StepCode(map=step.map, reduce=step.reduce, combine=step.combine, partition=partition)
+    return StepCode(map=step.map, reduce=step.reduce, combine=step.combine, partition=partition, limits=limits)
 
 
 def _functions(job: JobDefinition) -> Iterator[tuple[str, Any]]:

@@ -15,6 +15,7 @@ from jobrunner.ids import Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.leader.access_watch import AccessWatch
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
+from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.master.leader.reconciler import Drops, WorkerReconciler
 from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
@@ -189,6 +190,7 @@ class Controller:
         self.level = 1  # The highest log level that all masters support.
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
+        self.rate_limits = RateLimits(now)
         self.workers: dict[SessionId, WorkerReconciler] = {}
         self._limits = limits
         self._ticked_at = now
@@ -282,6 +284,7 @@ class Controller:
     def tick(self, state: MasterState, now: float) -> tuple[list[Proposal], list[Instruct]]:
         """Return the commands to propose and the instructions to send."""
         self._count_gap(now)
+        self.rate_limits.inherit(state.active)
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
         drops: Drops = {}
@@ -378,16 +381,18 @@ class Controller:
                 yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it was queued behind a long attempt"))
             elif "move" not in self._proposed and (preemption := self._preemptor.choose(state, now)):
                 yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
-            elif self._stragglers and (extras := self._speculative_attempts(state)):
+            elif self._stragglers and (extras := self._speculative_attempts(state, now)):
                 yield Proposal("speculate", Speculate(extras))
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
             yield Proposal(key, command)
         yield from self._housekeeping(state, now)
 
-    def _speculative_attempts(self, state: MasterState) -> list[Placement]:
+    def _speculative_attempts(self, state: MasterState, now: float) -> list[Placement]:
         """Place speculative attempts for stragglers in idle slots."""
         if not self._capacity.free or "speculate" in self._proposed:
             return []
+        # A second attempt of a throttled task would only take permits from the first.
+        self._stragglers.excuse(state, self.rate_limits.throttled(now))
         limits = self._limits
         return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
 
@@ -496,6 +501,7 @@ class Controller:
             self._sharing.keep_only(state.active)
         if now >= self._blobs_due:
             self._blobs_due = now + _BLOBS_S
+            self.rate_limits.keep_only(state.active)
             yield from self._drop_blobs(state, now)
 
     def _drop_blobs(self, state: MasterState, now: float) -> Iterator[Proposal]:

@@ -11,7 +11,7 @@ None of this state is replicated. A new leader rebuilds it from heartbeats and r
 """
 
 from collections import deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from statistics import median
 
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
@@ -87,6 +87,13 @@ class StragglerFinder:
         if run_times is None or stage.done < min(DONE_MIN, -(-stage.spec.tasks // 2)):
             return 0.0
         return run_ms / max(1.0, median(run_times) * _relative_size(job, stage, partition))
+
+    def excuse(self, state: MasterState, jobs: Collection[JobId]) -> None:
+        """Drop the stragglers of these jobs until their workers' next heartbeats."""
+        for token in list(self._slow) if jobs else ():
+            running = state.assigned.by_token.get(token)
+            if running is not None and running.attempt.job in jobs:
+                del self._slow[token]
 
     def place(
         self,

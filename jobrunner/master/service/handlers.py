@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import msgspec
 
 from jobrunner import big_integers
-from jobrunner.errors import JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
+from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, Token
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.leader.controller import Controller, Proposal
@@ -43,7 +43,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs, tasks
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views.jobs import ChangeLog
-from jobrunner.master.views.wait_reasons import without_majority
+from jobrunner.master.views.wait_reasons import with_throttling, without_majority
 from jobrunner.protocol.client import (
     AttemptList,
     BlobsHeld,
@@ -92,6 +92,7 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.protocol.views import Changes, GetChanges
 from jobrunner.protocol.worker import (
+    CallsReserved,
     Ended,
     GetMapOutputs,
     GetWinners,
@@ -108,6 +109,7 @@ from jobrunner.protocol.worker import (
     Report,
     Reported,
     ReportLostOutput,
+    ReserveCalls,
     Start,
     Winners,
     WorkerHeartbeat,
@@ -167,6 +169,7 @@ class Requests:
             ReportLostOutput: self._lost_output,
             GetMapOutputs: self._map_outputs,
             GetWinners: self._winners,
+            ReserveCalls: self._reserve_calls,
             HaveBlobs: self._have_blobs,
             PutBlob: self._put_blob,
             SubmitJob: lambda message: self._submit(message, {}),
@@ -304,6 +307,13 @@ class Requests:
             await self._master.barrier()
         return views.winners(self._master.state, message.job, message.offset, bytes_max=self._page_bytes)
 
+    async def _reserve_calls(self, message: ReserveCalls) -> CallsReserved:
+        await self._master.barrier()  # Otherwise a deposed leader would grant the same times as its successor.
+        if message.job not in self._master.state.active:
+            raise JobEnded(f"job {message.job} has ended")
+        reservation = self._master.leading().rate_limits.reserve(message, self._master.now(), self._master.wall_ms())
+        return CallsReserved(reservation.delay_s, reservation.count)
+
     async def _get_slots(self, message: GetSlots) -> Slots:
         self._master.leading()
         sessions = self._master.state.sessions
@@ -426,13 +436,13 @@ class Requests:
         )
 
     def _status_for_client(self, status: JobStatus) -> JobStatus:
-        """Trim a status to fit in a frame, and report a missing majority as the wait reason if there is no leader."""
+        """Trim a status to fit in a frame, and add the wait reasons that are not in the replicated state."""
         status = views.fit_status(status, self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES)
         try:
-            self._master.leading()
+            controller = self._master.leading()
         except NotLeader as error:
             return status if error.fields["leader"] else without_majority(status)
-        return status
+        return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
 
     async def _wait_job(self, message: WaitJob) -> JobStatus:
         self._master.leading()

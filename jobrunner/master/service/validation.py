@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
+from jobrunner.functions.rate_limit import RATE_MAX, RATE_MIN
 from jobrunner.master.state.commands import Kill
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
@@ -50,6 +51,7 @@ from jobrunner.protocol.worker import (
     OutputDone,
     RegisterWorker,
     Report,
+    ReserveCalls,
     WorkerHeartbeat,
 )
 from jobrunner.rpc.address import parse_host_port
@@ -76,7 +78,7 @@ def validate(message: msgspec.Struct) -> msgspec.Struct:
     return (check and check(message)) or message
 
 
-def _check_range(field: str, value: int, low: int, high: int) -> None:
+def _check_range(field: str, value: float, low: float, high: float) -> None:
     if not low <= value <= high:
         raise SpecError(f"{field}: found {value}, allowed: {low} to {high}")
 
@@ -241,6 +243,11 @@ def _are_valid(weights: Weights, partitions: int) -> bool:
     )
 
 
+def _check_reservation(request: ReserveCalls) -> None:
+    _check_range("rate", request.rate, RATE_MIN, RATE_MAX)
+    _check_range("group", request.group, 0, _INT32_MAX)
+
+
 # A check raises SpecError, or returns a replacement for the request, or None.
 _CHECKS: dict[type, Callable[[Any], msgspec.Struct | None]] = {
     SubmitJob: _check_job,
@@ -254,6 +261,7 @@ _CHECKS: dict[type, Callable[[Any], msgspec.Struct | None]] = {
     RegisterWorker: _check_worker,
     WorkerHeartbeat: _without_invalid_load,
     Report: _check_report,
+    ReserveCalls: _check_reservation,
     GetMapOutputs: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
     GetWinners: lambda request: _check_range("offset", request.offset, 0, _INT32_MAX),
 }

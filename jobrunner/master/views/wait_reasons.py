@@ -13,6 +13,7 @@ import msgspec
 
 from jobrunner.ids import SessionId, StageName
 from jobrunner.master.apply import access
+from jobrunner.master.leader.rate_limits import Throttling
 from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import JobRecord, Requirement
@@ -90,6 +91,14 @@ def without_majority(status: JobStatus) -> JobStatus:
     if status.waiting_for is None:
         return status
     return msgspec.structs.replace(status, waiting_for=NO_MAJORITY, waiting_since_ms=None, waiting_behind="")
+
+
+def with_throttling(status: JobStatus, throttling: Throttling | None) -> JobStatus:
+    """Return the status with a rate limit as its wait reason, if one holds back the running attempts."""
+    if throttling is None or status.waiting_since_ms is not None or not any(one.running for one in status.stages):
+        return status
+    text = f"its rate limit of {throttling.rate:g} call{'s' if throttling.rate != 1 else ''} per second"
+    return msgspec.structs.replace(status, waiting_for=text, waiting_since_ms=throttling.since_ms)
 
 
 def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:

@@ -29,7 +29,18 @@ from jobrunner.planner.plan import AttemptPlan, JobPlan
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import BlockOffer, Failed, Instruct, OutputDone, RegisterWorker, Start, Verdict
+from jobrunner.protocol.worker import (
+    RESERVE_TIMEOUT_S,
+    BlockOffer,
+    CallsReserved,
+    Failed,
+    Instruct,
+    OutputDone,
+    RegisterWorker,
+    ReserveCalls,
+    Start,
+    Verdict,
+)
 from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
@@ -436,6 +447,9 @@ class Agent:
         if isinstance(message, ipc.InputFetched):
             self._core.fetched(message.token)
             return
+        if isinstance(message, ipc.CallsWanted):
+            self._spawn(self._reserve_calls(slot, message.request))
+            return
         if isinstance(message, ipc.LostInput):
             start = self._core.running_on(slot)
             if start is None or start.token != message.token:
@@ -451,6 +465,18 @@ class Agent:
             self._log_traceback(slot, ended)
             self._keep_for_replay(start)
         self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
+
+    async def _reserve_calls(self, slot: int, request: ReserveCalls) -> None:
+        """Pass a slot's request for permits to the leader. Without a leader, tell the slot to ask again."""
+        try:
+            response = await self._masters.call(request, deadline_s=RESERVE_TIMEOUT_S, timeout_s=RESERVE_TIMEOUT_S)
+        except (Unavailable, JobEnded):
+            self._pool.grant(slot, ipc.CallsGranted(_TICK_S, 0))
+        except JobrunnerError as error:
+            self._pool.grant(slot, ipc.CallsGranted(0.0, 0, str(error)))
+        else:
+            assert isinstance(response, CallsReserved), response
+            self._pool.grant(slot, ipc.CallsGranted(response.delay_s, response.count))
 
     def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None:
         start = self._core.running_on(slot)

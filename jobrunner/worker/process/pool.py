@@ -308,6 +308,12 @@ class Pool:
             if self._poll_timer is None:
                 self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
 
+    def grant(self, number: int, message: ipc.CallsGranted) -> None:
+        """Respond to a slot's request for permits, unless it has exited."""
+        slot = self._slots.get(number)
+        if slot is not None:
+            slot.link.send(message)
+
     def recall(self, number: int) -> list[Token]:
         """Recall a slot's unstarted attempts, then drain its messages. At most one attempt remains."""
         slot = self._slots.get(number)

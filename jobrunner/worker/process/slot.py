@@ -7,6 +7,7 @@ reassigned. Everything it writes carries the attempt's token and takes effect on
 import contextlib
 import io
 import os
+import select
 import signal
 import socket
 import sys
@@ -19,13 +20,16 @@ from types import FrameType
 
 import msgspec
 
-from jobrunner.errors import CommitRefused, JobrunnerError
+from jobrunner.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
 from jobrunner.formats.text import TextWriter
+from jobrunner.functions.context import PROGRESS_S, task
+from jobrunner.functions.rate_limit import CallLimits, Reservation
 from jobrunner.functions.reducers import Sum
+from jobrunner.functions.slot_state import reserve_calls_with
 from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Start
+from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, ReserveCalls, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan
 from jobrunner.runtime.user_code import describe_failure, original_error
@@ -63,7 +67,8 @@ class SlotProcess:
         code: JobCode | None,
         code_file: str = "",
     ) -> None:
-        self._agent: ipc.MessageSocket[ipc.ExecuteAttempt] = ipc.MessageSocket(agent, ipc.ExecuteAttempt)
+        self._agent: ipc.MessageSocket[ipc.CallsGranted] = ipc.MessageSocket(agent, ipc.CallsGranted)
+        self._reserving = threading.Lock()
         self._attempts = attempts
         self._code = code
         self._stages = code.by_stage() if code is not None else {}
@@ -80,14 +85,32 @@ class SlotProcess:
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
         signal.signal(MEMORY_SIGNAL, self._on_memory_signal)
+        reserve_calls_with(self._reserve_calls)
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
         while data := self._attempts.recv(ipc.ATTEMPT_BYTES_MAX):
             ended = self._execute(decode(data))
             wait_for_reader()
             self._agent.send(ended)
             if isinstance(ended, ipc.LostInput) or isinstance(ended.report, Failed) or ended.spent:
-                self._agent.receive_one()
+                while self._agent.receive() is not None:  # A cancelled call may still get its permits.
+                    pass
                 return
+
+    def _reserve_calls(self, limits: CallLimits, wanted: int) -> Reservation:
+        """Reserve calls at the leader, through the agent. Thread-safe. Raises Fatal."""
+        current = task()
+        with self._reserving:
+            self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, wanted)))
+            poll = select.poll()
+            poll.register(self._agent.socket, select.POLLIN)
+            while not poll.poll(PROGRESS_S * 1000):
+                current.progress()
+            granted = self._agent.receive_one()
+        if granted is None:
+            raise Unavailable("the worker has stopped")
+        if granted.refusal:
+            raise Fatal(f"rate_limit: the masters refuse to grant calls: {granted.refusal}")
+        return Reservation(granted.delay_s, granted.count)
 
     def _execute(self, run: ipc.ExecuteAttempt) -> ipc.Finished | ipc.LostInput:
         started = time.perf_counter()
@@ -138,7 +161,7 @@ class SlotProcess:
             return refusal
         stage = self._stages[start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage]
         self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
-        may_share = not self._spent and is_tiny(stage.plan)
+        may_share = not self._spent and is_tiny(stage.plan) and not stage.plan.brings_files
         count_before = _count_threads_and_children() if may_share else 0
         report = stage.run_attempt(run, progress, lambda: self._agent.send(ipc.InputFetched(start.token)))
         self._spent |= (

@@ -8,7 +8,7 @@ from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement,
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_infos
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
-from jobrunner.protocol.worker import Failed, MapDone, OutputDone, Start, Verdict
+from jobrunner.protocol.worker import Failed, MapDone, OutputDone, ReserveCalls, Start, Verdict
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
 
 
@@ -47,6 +47,19 @@ def race(cluster: FakeCluster) -> tuple[FakeCluster, SessionId]:  # noqa: F811
 
 def attempts(cluster: FakeCluster) -> dict[SessionId, Start]:  # noqa: F811
     return dict(cluster.running("map"))
+
+
+def test_task_that_waits_for_a_rate_limit_is_not_a_straggler(cluster: FakeCluster) -> None:  # noqa: F811
+    slow, _ = (cluster.register(number, slots=1) for number in range(2))
+    cluster.submit(maps=12, reduces=2)
+    cluster.run_stage("setup")
+    finish_all_but(cluster, slow)
+    cluster.leader.rate_limits.reserve(ReserveCalls(JOB, 0, 1.0, 2), cluster.now, 0)
+    run_slowly(cluster, slow, 8_000)
+    assert len(attempts(cluster)) == 1
+    cluster.now += 5
+    run_slowly(cluster, slow, 13_000)
+    assert len(attempts(cluster)) == 2
 
 
 def test_straggler_gets_one_speculative_attempt_on_idle_worker(race: tuple[FakeCluster, SessionId]) -> None:

@@ -1,0 +1,67 @@
+"""The leader's schedules for the rate limits of jobs (see functions/rate_limit.py).
+
+They are not replicated. Instead, a new leader grants no calls to a running job until all reservations of its
+predecessors must have ended. A job makes no calls while there is no leader.
+"""
+
+from collections.abc import Container, Iterable
+
+import msgspec
+
+from jobrunner.functions.rate_limit import HORIZON_S, CallSchedule, Reservation
+from jobrunner.ids import JobId
+from jobrunner.protocol.worker import RESERVE_TIMEOUT_S, ReserveCalls
+
+_FULL_S = 0.25  # If a schedule is full for a shorter time, some attempts have merely collided.
+_SHOWN_S = 2.0  # A job counts as throttled for this long after the reservation that had to wait.
+
+
+class Throttling(msgspec.Struct):
+    """A period in which a job's attempts want more than `rate` calls per second."""
+
+    rate: float
+    since_ms: int  # Unix time.
+    until: float
+
+
+class RateLimits:
+    """The schedules of one leadership term, which began at `now`."""
+
+    def __init__(self, now: float) -> None:
+        self._elected_at = now
+        self._inherited: set[JobId] | None = None
+        self._schedules: dict[JobId, dict[int, CallSchedule]] = {}
+        self._throttled: dict[JobId, Throttling] = {}
+
+    def inherit(self, active: Iterable[JobId]) -> None:
+        """Record the jobs that an earlier leader may have served. Only the first call has an effect."""
+        if self._inherited is None:
+            self._inherited = set(active)
+
+    def reserve(self, request: ReserveCalls, now: float, wall_ms: int) -> Reservation:
+        schedules = self._schedules.setdefault(request.job, {})
+        schedule = schedules.get(request.group)
+        if schedule is None:
+            schedule = schedules[request.group] = CallSchedule()
+            if self._inherited is None or request.job in self._inherited:
+                schedule.free_at = self._elected_at + RESERVE_TIMEOUT_S + HORIZON_S + 1 / request.rate
+        reservation = schedule.reserve(request.rate, request.wanted, now)
+        if reservation.count < request.wanted or now + reservation.delay_s - schedule.idle_at > _FULL_S:
+            known = self.throttling(request.job, now)
+            since_ms = known.since_ms if known else wall_ms
+            self._throttled[request.job] = Throttling(request.rate, since_ms, now + reservation.delay_s + _SHOWN_S)
+        return reservation
+
+    def throttling(self, job: JobId, now: float) -> Throttling | None:
+        """Return the current period in which a rate limit holds the job back, if any."""
+        known = self._throttled.get(job)
+        return known if known is not None and now < known.until else None
+
+    def throttled(self, now: float) -> set[JobId]:
+        return {job for job in self._throttled if self.throttling(job, now)}
+
+    def keep_only(self, jobs: Container[JobId]) -> None:
+        """Drop the schedules of all other jobs."""
+        for job in [job for job in self._schedules if job not in jobs]:
+            del self._schedules[job]
+            self._throttled.pop(job, None)

@@ -1,0 +1,290 @@
+"""Async map functions and `setup_slot()`, run in this process."""
+
+import asyncio
+import random
+import threading
+import time
+from collections import Counter
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from jobrunner import Count, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, whole_split
+from jobrunner.functions.user_function import BadResult
+from jobrunner.runtime.async_calls import ITEMS_MAX, WINDOW_FACTOR
+from jobrunner.runtime.user_code import original_error
+from jobrunner.testing import run_inline
+
+NUMBERS = list(range(40))
+SQUARES = [(number, number**2) for number in NUMBERS]
+
+
+async def pause(number: int) -> None:
+    for _ in range(number * 7 % 11):  # Later calls often finish first.
+        await asyncio.sleep(0)
+
+
+async def returns(number: int, power: int = 2) -> Any:
+    await pause(number)
+    return [(number, number**power)]
+
+
+async def yields(number: int) -> Any:
+    await pause(number)
+    yield number, number**2
+
+
+class Returns:
+    async def __call__(self, number: int) -> Any:
+        return await returns(number)
+
+
+class Yields:
+    async def __call__(self, number: int) -> Any:
+        yield (await returns(number))[0]
+
+
+@whole_split
+async def whole(numbers: Any) -> Any:
+    for number in numbers:
+        yield (await returns(number))[0]
+
+
+@pytest.mark.parametrize("function", [returns, yields, Returns, Yields, Yields(), partial(returns, power=2), whole])
+def test_async_results_keep_input_order(function: Any) -> None:
+    assert run_inline(Job(map=function), NUMBERS) == SQUARES
+
+
+def test_later_step_and_batch_function_may_be_async() -> None:
+    async def forward(pair: Any) -> Any:
+        await pause(pair[0])
+        yield pair
+
+    @batch
+    async def doubled(table: Any) -> Any:
+        return pa.table({"key": table["key"], "value": [2 * value for value in table["value"].to_pylist()]})
+
+    job = Job(steps=[Step(map=yields), Step(map=forward, concurrency=3), Step(map=doubled, reduce=Sum())])
+    assert run_inline(job, NUMBERS) == [(number, 2 * square) for number, square in SQUARES]
+
+
+def test_async_map_works_with_bare_keys_and_total_order() -> None:
+    async def parity(number: int) -> Any:
+        return [number % 2]
+
+    assert run_inline(Job(map=parity, reduce=Count(), partition=TotalOrder()), NUMBERS) == [(0, 20), (1, 20)]
+
+
+def test_calls_in_flight_and_results_held_are_bounded() -> None:
+    class Probe:
+        running = peak = started = 0
+
+        async def __call__(self, number: int) -> Any:
+            self.started += 1
+            self.running += 1
+            self.peak = max(self.peak, self.running)
+            for _ in range(2_000 if number == 0 else 1):
+                await asyncio.sleep(0)
+            self.running -= 1
+            return [("started", self.started)] if number == 0 else None
+
+        async def close(self) -> Any:
+            yield "peak", self.peak
+
+    pairs = run_inline(Job(map=Probe, concurrency=3), range(200), mappers=1)
+    assert pairs == [("started", 3 * WINDOW_FACTOR), ("peak", 3)]
+
+
+def test_async_generator_is_paused_and_its_values_are_captured() -> None:
+    class Many:
+        produced = 0
+
+        async def __call__(self, number: int) -> Any:
+            if number == 0:
+                await pause(1)
+                yield "ahead", self.produced
+                return
+            value = [0]
+            for value[0] in range(3 * ITEMS_MAX):
+                self.produced += 1
+                yield number, value
+
+    first, *rest = run_inline(Job(map=Many), [0, 1], mappers=1)
+    assert first == ("ahead", ITEMS_MAX)
+    assert rest == [(1, [index]) for index in range(3 * ITEMS_MAX)]
+
+
+def test_blocking_calls_in_threads_reach_the_concurrency() -> None:
+    class Meet:
+        def setup(self) -> None:
+            self.barrier = threading.Barrier(len(NUMBERS), timeout=60)
+
+        async def __call__(self, number: int) -> None:
+            await asyncio.to_thread(self.barrier.wait)
+
+    assert run_inline(Job(map=Meet, concurrency=len(NUMBERS)), NUMBERS, mappers=1) == []
+
+
+async def fails(number: int) -> Any:
+    counter("calls").add()
+    yield number, "partial"
+    await pause(1 if number == 5 else 0)
+    if number in (5, 7):
+        raise ValueError(number)
+
+
+def test_first_failure_in_input_order_is_raised() -> None:
+    with pytest.raises(ValueError, match="5"):
+        run_inline(Job(map=fails), NUMBERS)
+
+
+def test_skipped_record_loses_all_its_pairs() -> None:
+    counted: dict[str, int] = {}
+    pairs = run_inline(Job(map=fails, on_error="skip"), NUMBERS, counters=counted)
+    assert [key for key, _ in pairs] == [number for number in NUMBERS if number not in (5, 7)]
+    assert counted == {"calls": len(NUMBERS)}
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError, SystemExit])
+def test_base_exception_fails_the_task_even_when_skipping(error: type[BaseException]) -> None:
+    async def raises(number: int) -> None:
+        raise error
+
+    with pytest.raises(error) as caught:
+        run_inline(Job(map=raises, on_error="skip"), NUMBERS)
+    assert original_error(caught.value) is caught.value
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+def test_plain_function_that_returns_a_coroutine_gets_the_fix() -> None:
+    with pytest.raises(BadResult, match="async def"):
+        run_inline(Job(map=lambda number: returns(number, 3)), NUMBERS)
+
+
+def test_async_map_runs_inside_a_running_loop() -> None:
+    async def notebook_cell() -> Any:
+        return run_inline(Job(map=Yields), NUMBERS)
+
+    assert asyncio.run(notebook_cell()) == SQUARES
+
+
+@pytest.mark.parametrize("function", [yields, lambda number: [(number, number**2)]])
+def test_rate_limit_spans_the_tasks_of_an_inline_run(function: Any) -> None:
+    started = time.monotonic()
+    assert run_inline(Job(map=function, rate_limit=200), NUMBERS, mappers=4) == SQUARES
+    assert time.monotonic() - started >= (len(NUMBERS) - 1) / 200
+
+
+def test_rate_limit_of_a_job_applies_to_its_async_maps() -> None:
+    job = Job(steps=[Step(map=lambda number: [(number, 0)]), Step(map=yields)], rate_limit=5)
+    assert all(limits and limits.is_async_only for limits in map(job.limits_of, (0, 1)))
+
+    async def keep(pair: Any) -> Any:
+        return [pair]
+
+    job = Job(steps=[Step(map=lambda number: [(0, 1)], reduce=Sum()), Step(map=keep)], rate_limit=1e-5)
+    assert run_inline(job, NUMBERS) == [(0, len(NUMBERS))]  # A second call would wait for a day.
+
+
+@pytest.mark.parametrize(
+    ("arguments", "word"),
+    [
+        ({"map": str.split, "concurrency": 4}, "async def"),
+        ({"map": yields, "concurrency": 0}, "concurrency"),
+        ({"map": yields, "concurrency": 1.5}, "concurrency"),
+        ({"map": yields, "rate_limit": 0}, "rate_limit"),
+        ({"map": yields, "rate_limit": float("nan")}, "rate_limit"),
+        ({"map": yields, "rate_limit": "5"}, "rate_limit"),
+        ({"map": whole, "rate_limit": 5}, "@whole_split"),
+        ({"steps": [Step(map=yields, rate_limit=1)], "rate_limit": 5}, "both"),
+        ({"map": yields, "reduce": returns}, "reduce: found an async"),
+    ],
+)
+def test_invalid_limits_are_refused(arguments: dict[str, Any], word: str) -> None:
+    with pytest.raises(SpecError, match=word):
+        Job(**arguments)
+
+
+# --- setup_slot ------------------------------------------------------------------------------------------------------
+
+
+class Model:
+    def __init__(self) -> None:
+        self.seen: list[int] = []
+        self.weights: dict[str, int] = {}
+
+    def setup_slot(self) -> None:
+        counter("loads").add()
+        self.offset = param("offset", default=0)
+        self.weights["factor"] = 10
+
+    def __call__(self, number: int) -> None:
+        self.seen.append(number * self.weights["factor"] + self.offset)
+
+    def close(self) -> Any:
+        yield "seen", self.seen
+
+
+@pytest.mark.parametrize("function", [Model, Model()])
+def test_tasks_get_new_objects_with_the_attributes_of_the_slot(function: Any) -> None:
+    for offset in (1, 2):  # Each run is a new slot.
+        counted: dict[str, int] = {}
+        pairs = run_inline(Job(map=function), range(3), mappers=3, params={"offset": offset}, counters=counted)
+        assert pairs == [("seen", [10 * number + offset]) for number in range(3)]
+        assert counted == {"loads": 1}
+
+
+def test_reducer_with_slots_may_define_setup_slot() -> None:
+    class Scale:
+        __slots__ = ("factor",)
+
+        def setup_slot(self) -> None:
+            counter("loads").add()
+            self.factor = 2
+
+        def __call__(self, key: int, values: Any) -> Any:
+            yield key, self.factor * sum(values)
+
+    counted: dict[str, int] = {}
+    pairs = run_inline(Job(map=yields, reduce=Scale), NUMBERS, counters=counted)
+    assert (pairs, counted) == ([(number, 2 * square) for number, square in SQUARES], {"loads": 1})
+
+
+def test_connection_of_a_slot_serves_all_its_tasks() -> None:
+    class Client:
+        async def setup_slot(self) -> None:
+            self.loop = asyncio.get_running_loop()
+
+        def setup(self) -> None:
+            assert asyncio.get_running_loop() is self.loop
+
+        async def __call__(self, number: int) -> Any:
+            yield number, asyncio.get_running_loop() is self.loop
+
+    assert Counter(same for _, same in run_inline(Job(map=Client), NUMBERS, mappers=3)) == {True: len(NUMBERS)}
+
+
+def test_setup_slot_does_not_shift_the_random_numbers_of_the_first_task() -> None:
+    class Draws:
+        def setup_slot(self) -> None:
+            [random.random() for _ in range(param("draws", default=0))]
+
+        def __call__(self, number: int) -> Any:
+            yield number, random.random()
+
+    results = []
+    for draws in (0, 5):
+        random.seed(1)
+        results.append(run_inline(Job(map=Draws), range(2), params={"draws": draws}))
+    assert results[0] == results[1]
+
+
+def test_setup_slot_that_yields_is_refused() -> None:
+    class Emits(Model):
+        def setup_slot(self) -> Any:
+            yield "key", 1
+
+    with pytest.raises(BadResult, match="cannot yield"):
+        run_inline(Job(map=Emits), [1])
