@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from jobrunner.formats.parquet import Parquet
     from jobrunner.formats.sequence import SequenceFile
     from jobrunner.formats.text import Text
+    from jobrunner.formats.whole_files import File, Files
     from jobrunner.functions.context import counter, param, task
     from jobrunner.functions.decorators import batch, whole_split
     from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
@@ -62,12 +63,12 @@ __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
     "AsyncClient", "AsyncLock", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count", "Csv",
-    "Distinct", "Each", "Fatal", "FileInputFormat", "First", "Input", "InputFormat", "InputSplit", "Job", "JobHandle",
-    "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max",
-    "Mean", "Min", "Output", "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader", "RecordWriter",
-    "Records", "Refused", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder",
-    "Unavailable", "Unknown", "UnknownJob", "batch", "count_words", "counter", "open_output", "param", "split_words",
-    "task", "whole_split",
+    "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Input", "InputFormat", "InputSplit",
+    "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt",
+    "LockLost", "Max", "Mean", "Min", "Output", "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader",
+    "RecordWriter", "Records", "Refused", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK",
+    "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "batch", "count_words", "counter", "open_output", "param",
+    "split_words", "task", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -97,6 +98,7 @@ _HOMES = {
     "jobrunner.formats.parquet": ("Parquet",),
     "jobrunner.formats.sequence": ("SequenceFile",),
     "jobrunner.formats.text": ("Text",),
+    "jobrunner.formats.whole_files": ("File", "Files"),
     "jobrunner.functions.context": ("counter", "param", "task"),
     "jobrunner.words": ("count_words", "split_words"),
 }  # fmt: skip

@@ -108,6 +108,12 @@ def _parse_url(name: str, value: object) -> str:
     return plain_url(_parse_path(name, value), name)
 
 
+def _parse_items(name: str, value: object) -> object:
+    from jobrunner.formats.items import check_items
+
+    return check_items(value)
+
+
 def _parse_params(name: str, value: object) -> dict[str, str]:
     if not isinstance(value, Mapping):
         raise _invalid(name, value, "names with values, as a dict")
@@ -160,12 +166,24 @@ class DataOptions(TypedDict, total=False):
     """What a job reads and writes."""
 
     input: Annotated[Urls, Option(_URLS, "Files, directories, globs or URLs, unless the job has its own.", ())]
+    items: Annotated[
+        Iterable[Any] | None,
+        Option(Kind(_parse_items), "Picklable values for the map function, instead of `input`. Each is one record."),
+    ]
     output: Required[Annotated[str | PathLike[str], Option(_URL, "Output directory to create.")]]
 
 
 class JobOptions(TypedDict, total=False):
     """How a job runs, on any cluster."""
 
+    mappers: Annotated[
+        int | None,
+        Option(
+            integer(1, 1_000_000),
+            "Approximate number of map tasks.",
+            shown_default="by input size; all slots for items, Files(), async maps and setup_slot()",
+        ),
+    ]
     reducers: Annotated[int | None, Option(integer(0), "Number of output files.", shown_default="one per slot")]
     params: Annotated[
         Mapping[str, object] | None,

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal, InvalidOperation
 from os import PathLike
@@ -160,6 +160,13 @@ class Input:
     format: InputFormat | str = "text"
     map: Callable[..., Any] | None = None
 
+    @classmethod
+    def from_items(cls, items: Iterable[Any], map: Callable[..., Any] | None = None) -> "Input":
+        """Return an input whose records are picklable values, as for the `items` of `Job.run`. Raises SpecError."""
+        from jobrunner.formats.items import ITEMS_URL, Items
+
+        return cls(ITEMS_URL, Items(items), map)
+
 
 def _calling_module() -> str:
     """Return the name of the module that is constructing a Job, or "" for code run by `exec`."""
@@ -219,6 +226,8 @@ class JobDefinition:
             if takes_blocks(source.map) and type(source.format) is not Text:
                 name = type(source.map).__name__
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
+            if is_batch(source.map) and cast(InputFormat, source.format).one_record_per_file:
+                raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
         if isinstance(self.first.partition, TotalOrder) and not self.has_uniform_inputs:
             raise SpecError("partition: found TotalOrder() with several formats or map functions, allowed: one of each")
         for key, paths in (("files", self.files), ("archives", self.archives)):

@@ -37,21 +37,17 @@ _RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is deco
 _RATIO_MAX = 16  # A compressed file is assumed to be small if it fits in a split at this compression ratio.
 
 
-def check_files(files: Sequence[InputFile], formats: Sequence[InputFormat], context: ReadContext) -> frozenset[int]:
-    """Reject files that do not match the format of their source, and return the indices of unsplittable files.
+def check_files(files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+    """Reject files that do not match their format, and return the indices of unsplittable files.
 
     Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
     """
+    if not isinstance(format, FileInputFormat) or format.one_record_per_file:
+        return set(range(len(files)))
     # Without range requests, each split would download the whole file.
     whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
-    for source, format in enumerate(formats):
-        numbers = [number for number, file in enumerate(files) if file.source == source]
-        if isinstance(format, FileInputFormat):
-            with _errors_of(format):
-                whole.update(numbers[at] for at in format.check_files([files[number] for number in numbers], context))
-        else:
-            whole.update(numbers)
-    return frozenset(whole)
+    with _errors_of(format):
+        return whole | format.check_files(files, context)
 
 
 def split_compressed(

@@ -24,8 +24,8 @@ class Job(JobDefinition):
     map, reduce, combine, partition, sort_values: See Step.
     name:          Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
     input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl" or "parquet", each record as a
-                   dict. See also Text, Csv, JsonLines, Parquet and SequenceFile. For other data, subclass
-                   FileInputFormat or InputFormat.
+                   dict; with "files", each file as a File. See also Text, Csv, JsonLines, Parquet and SequenceFile.
+                   For other data, subclass FileInputFormat or InputFormat.
     output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", or an instance of
                    a subclass of OutputFormat.
     steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
@@ -56,6 +56,7 @@ class Job(JobDefinition):
 
             job.run(input="books/", output="counts")                          # locally, with no setup
             job.run(input="books/", output="counts", cluster=".jobrunner")    # on a running cluster
+            job.run(items=["a b", "b"], output="counts")                      # records from a list
 
         `input` is one location or a list, and `params` is a dict. The output is complete once it contains _SUCCESS.
 

@@ -10,29 +10,32 @@ startup.
 """
 
 import contextlib
+import dataclasses
 import getpass
 import logging
 import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterator
-from functools import cache
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Protocol, Unpack, cast
 
 import msgspec
 
 from jobrunner.api.cluster_connection import ClusterConnection
-from jobrunner.api.definition import JobDefinition, read_resource_request
+from jobrunner.api.definition import Input, JobDefinition, read_resource_request
 from jobrunner.api.handle import ENDED, JobHandle
+from jobrunner.api.map_tasks import final_tasks, wanted_tasks
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job, step_codes
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
-from jobrunner.formats.inputs import FileInputFormat, ReadContext
+from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, ReadContext
+from jobrunner.formats.items import ITEMS_URL, Items
 from jobrunner.formats.registry import input_format, output_format, require_extras
-from jobrunner.functions.decorators import is_batch, takes_split
+from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.host import is_loopback
@@ -59,7 +62,7 @@ from jobrunner.system import machine_bytes
 if TYPE_CHECKING:
     from jobrunner.planner.build import BuiltJob
     from jobrunner.spec.job import JobSpec
-    from jobrunner.spec.plan_values import CommitPlan, OutputTarget
+    from jobrunner.spec.plan_values import CommitPlan, InputFile, OutputTarget
     from jobrunner.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
@@ -67,6 +70,8 @@ logger = logging.getLogger(__name__)
 HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
 _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
 _SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
+_CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
+_TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
 _PLAN_BYTES_PER_FILE = 48  # An estimate, because the plan is built after the code bundle.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
@@ -82,6 +87,11 @@ class JobRequest(msgspec.Struct, frozen=True):
     input: tuple[tuple[str, ...], ...]  # URLs for each of the job's sources.
     job_id: JobId
     command: str  # Displayed by `status`.
+    items: Input | None = None  # The option `items`, which replaces the job's own input.
+
+    def applied_to(self, job: JobDefinition) -> JobDefinition:
+        """Return the job as this run executes it."""
+        return job if self.items is None else dataclasses.replace(job, inputs=(self.items,), input_format="text")
 
     @property
     def output(self) -> str:
@@ -123,20 +133,24 @@ def prepare(
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
-    from jobrunner.api.input_check import check_files
     from jobrunner.storage.filesystem import use_config_dir
 
     slots = cache(slots)  # Query the cluster at most once.
     use_config_dir(settings.storage.config_dir)
 
+    job = request.applied_to(job)
     spec = validate(job, request)
     _check_extras(spec)
     output = _check_output(spec, settings)
 
-    listing = _list_input(spec, settings)
+    mappers = request.options["mappers"]
+    settings = _without_file_limit(settings) if mappers else settings
+    wanted = wanted_tasks(job, mappers, lambda: min(slots(), request.options["slots_max"] or sys.maxsize))
+    listing = _list_input(spec, settings, wanted)
+    spec = msgspec.structs.replace(spec, map_tasks=final_tasks(job, wanted, listing.files, mappers, settings.input))
     settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
     listing = _split_compressed(job, spec, listing, settings, slots)
-    unsplittable = check_files(listing.files, [source.format for source in spec.sources], _read_context(settings))
+    listing, unsplittable = _check_sources(job, spec, listing, settings)
 
     return _plan(job, request, spec, output, listing, unsplittable, settings, slots=slots, one_host=one_host)
 
@@ -172,9 +186,16 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     if not isinstance(job, JobDefinition):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
+    urls, items = cast(tuple[str, ...], options["input"]), None
+    if options["items"] is not None:
+        if urls or not job.has_uniform_inputs:
+            other = "input" if urls else "the job's own inputs"
+            raise SpecError(f"items: given together with {other}, allowed: Job(inputs=[Input.from_items(...), ...])")
+        items = Input.from_items(options["items"], job.sources[0].map)
     return JobRequest(
         options,
-        input=_sources(job, cast(tuple[str, ...], options["input"])),
+        input=((ITEMS_URL,),) if items else _sources(job, urls),
+        items=items,
         job_id=JobId(options["job_id"] or new_job_id(time.time_ns() // 1_000_000, secrets.randbits(80))),
         command=program_command(sys.argv) if command is None else command,
     )
@@ -187,6 +208,7 @@ def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
     """
     from jobrunner.spec.job import InputSpec, job_spec
 
+    job = request.applied_to(job)
     stages, options = job.stages, request.options
     reducers = options["reducers"] if options["reducers"] is not None else int(any(one.is_reduce for one in stages))
     name = job.name or options["name"] or _function_name(job.first.map)
@@ -233,11 +255,13 @@ def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...]
     """Return the URLs for each source: `urls` if given, otherwise those of `Job.inputs`."""
     if not urls:
         if not job.inputs:
-            raise SpecError("input: found none, allowed: at least one file, glob, directory or URL")
+            raise SpecError("input: found none, allowed: at least one file, glob, directory or URL, or items")
         return tuple(parse_urls("input", source.urls) for source in job.sources)
     if not job.has_uniform_inputs:
         reason = "because the job's own inputs have several formats or map functions"
         raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
+    if isinstance(job.sources[0].format, Items):
+        raise SpecError(f"input: found {urls[0]}, allowed: none, because the job reads its own items")
     return (urls,)
 
 
@@ -249,16 +273,17 @@ def _function_name(function: object) -> str:
 # --- 2. list the input ------------------------------------------------------------------------------------------------
 
 
-def _list_input(spec: "JobSpec", settings: Settings) -> "Listing":
+def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]) -> "Listing":
     from jobrunner.api.input_check import check_directories, list_splits
     from jobrunner.storage.listing import list_sources
 
-    listing = list_sources(_file_urls(spec))
+    by_name = {index for index, source in enumerate(spec.sources) if source.format.one_record_per_file}
+    listing = list_sources(_file_urls(spec), keeping_links=by_name)
     listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
     files = list(listing.files)
     for index, source in enumerate(spec.sources):
         if not isinstance(source.format, FileInputFormat):
-            files += list_splits(source.format, source.urls, index, _read_context(settings))
+            files += list_splits(source.format, source.urls, index, _read_context(settings, wanted_tasks[index]))
     check_utf8("input", [file.url for file in files])
     return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
 
@@ -298,15 +323,61 @@ def _split_compressed(
     from jobrunner.api.input_check import split_compressed
 
     maps = [source.map for source in job.sources]
-    formats = [None if takes_split(one) else source.format for one, source in zip(maps, spec.sources, strict=True)]
+    formats = [
+        None if takes_split(one) or tasks else source.format
+        for one, source, tasks in zip(maps, spec.sources, spec.map_tasks, strict=True)
+    ]
     files = split_compressed(listing.files, formats, settings.input.split_bytes, slots)
     return msgspec.structs.replace(listing, files=files)
 
 
-def _read_context(settings: Settings) -> ReadContext:
+def _check_sources(
+    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings
+) -> "tuple[Listing, frozenset[int]]":
+    """Validate each source's files and decide how to cut them. Also return the indices of those that stay whole."""
+    from jobrunner.api.input_check import check_files, split_compressed
+
+    files, unsplittable = list["InputFile"](), set[int]()
+    for index, (source, tasks) in enumerate(zip(spec.sources, spec.map_tasks, strict=True)):
+        own: Sequence[InputFile] = [file for file in listing.files if file.source == index]
+        context, function = _read_context(settings, tasks), job.sources[index].map
+        if not tasks or source.format.one_record_per_file:
+            whole = check_files(own, source.format, context)
+        else:
+            task_bytes = max(1, sum(abs(file.bytes) for file in own) // tasks)
+            if not takes_split(function):
+                own = split_compressed(own, [source.format] * (index + 1), task_bytes, partial(int, tasks))
+            # Only files above `split_bytes` are certain to be examined, so only those may be cut.
+            context = msgspec.structs.replace(context, split_bytes=task_bytes // _CUT_SHARE)
+            whole = check_files(own, source.format, context)
+            whole |= {number for number, file in enumerate(own) if file.bytes <= context.split_bytes}
+            if not (takes_split(function) or takes_blocks(function)):
+                own = [_shared(file, source.format, task_bytes, at in whole) for at, file in enumerate(own)]
+                whole -= {number for number, file in enumerate(own) if file.by_records}
+        unsplittable.update(len(files) + number for number in whole)
+        files += own
+    return msgspec.structs.replace(listing, files=tuple(files)), frozenset(unsplittable)
+
+
+def _shared(file: "InputFile", format: FileInputFormat, task_bytes: int, is_whole: bool) -> "InputFile":
+    """Mark a small file to be divided by records, which is more even than by bytes and works for every format."""
+    needs_it = (is_whole and not file.ranges) or format.has_large_blocks
+    if task_bytes // _CUT_SHARE < file.bytes <= (SHARED_BYTES_MAX if needs_it else _TINY_FILE_BYTES):
+        return msgspec.structs.replace(file, by_records=True, ranges=0, text_bytes=0)
+    return file
+
+
+def _without_file_limit(settings: Settings) -> Settings:
+    """Lift the default limit on the files in a split, because `mappers` decides."""
+    if settings.input.split_files_max != InputSection().split_files_max:
+        return settings
+    return msgspec.structs.replace(settings, input=msgspec.structs.replace(settings.input, split_files_max=1 << 30))
+
+
+def _read_context(settings: Settings, tasks: int) -> ReadContext:
     section = settings.input
     return ReadContext(
-        split_bytes=section.split_bytes, encoding=section.encoding, line_bytes_max=section.line_bytes_max
+        split_bytes=section.split_bytes, tasks=tasks, encoding=section.encoding, line_bytes_max=section.line_bytes_max
     )
 
 
@@ -338,7 +409,7 @@ def _plan(
     if spec.has_reduce and request.options["reducers"] is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = any(stage.has_builtin_reducer for stage in spec.stages)
-    is_one_range = len(listing.files) == 1 and not listing.files[0].ranges
+    is_one_range = len(listing.files) == 1 and not listing.files[0].ranges and max(spec.map_tasks) <= 1
     has_one_map = is_one_range and input_bytes <= settings.input.split_bytes  # No partition gets split.
     built = build_job(
         spec,
@@ -358,6 +429,8 @@ def _plan(
         brings_files=bool(job.files or job.archives or job.requirements or job.keeps_processes),
         seeds=draw_seeds(),
     )
+    if 2 * (tasks := len(built.plan.splits)) <= (mappers := request.options["mappers"] or 0):
+        logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, tasks)
     if built.submit.not_promised:
         logger.warning("output %s: %s", shown_url(output.url), "; ".join(built.submit.not_promised))
     if settings.input.locality and not one_host:

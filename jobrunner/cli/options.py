@@ -90,6 +90,12 @@ def _job_positionals(
 
 def _job_overrides(
     *,
+    input_format: Annotated[
+        str | None,
+        typer.Option(
+            "--input-format", metavar="NAME", help="Such as jsonl, csv or files.  [default: the job's format]"
+        ),
+    ] = None,
     files: Annotated[
         list[str] | None,
         typer.Option(

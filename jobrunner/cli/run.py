@@ -5,7 +5,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
@@ -197,7 +197,8 @@ def _run_embedded(
     ):
         job, request = _load(arguments)  # The user's imports may be slow, so overlap them with master startup.
         built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)
-        end = _run_built(cluster, built, output="stdout" if prints else "")
+        usable = _usable_slots(job, request, lambda: slots * launch["workers"])
+        end = _run_built(cluster, built, usable, output="stdout" if prints else "")
     _conclude(end.status, as_json=as_json, kept=end.kept, file_format=built.plan.output.format, prints=prints)
 
 
@@ -232,23 +233,31 @@ def _run_on_ray(
         _signals_as_interrupts(),
         launcher.start(settings, masters=masters, workers=workers, slots=slots) as cluster,
     ):
-        end = _run_built(cluster, built)
+        end = _run_built(cluster, built, _usable_slots(job, request, lambda: slots * workers))
     _conclude(end.status, as_json=as_json, kept=end.kept)
 
 
-def _run_built(cluster: "JobCluster", built: "BuiltJob", output: str = "") -> "EmbeddedEnd":
+def _usable_slots(job: "Job", request: "JobRequest", slots: Callable[[], int]) -> Callable[[], int]:
+    """Return a function for the number of slots that --mappers could fill. That is 0 if the job already tries to."""
+    from jobrunner.api.map_tasks import fills_slots
+
+    return lambda: 0 if request.options["mappers"] or all(fills_slots(job)) else slots()
+
+
+def _run_built(cluster: "JobCluster", built: "BuiltJob", slots: Callable[[], int], output: str = "") -> "EmbeddedEnd":
     """Run the job on a job cluster, showing its progress and anything its functions print.
 
     If given, `output` is displayed instead of the output path.
     """
     from jobrunner.api.run import run_embedded
-    from jobrunner.cli.display import UserOutput, make_display
+    from jobrunner.cli.display import IdleSlotsHint, UserOutput, make_display
 
-    with make_display() as display:
+    with make_display() as display, IdleSlotsHint(slots, display.write) as hint:
         printed = UserOutput(cluster.directory, display.write)
 
         def show(status: "JobStatus") -> None:
             display.show(msgspec.structs.replace(status, output=output or status.output))
+            hint.update(status)
             printed.poll()
 
         try:
@@ -272,7 +281,8 @@ def _run_on_cluster(
             lambda: {one.id for one in client.jobs() if not one.cleaned_up},
         )
         file_format = output_format(job.output_format)
-        _follow(submission.submit(client, job, request), where, timeout=None, as_json=as_json, file_format=file_format)
+        handle, slots = submission.submit(client, job, request), _usable_slots(job, request, client.slots)
+        _follow(handle, where, timeout=None, as_json=as_json, file_format=file_format, slots=slots)
 
 
 def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
@@ -304,15 +314,17 @@ def _follow(
     timeout: float | None,
     as_json: bool,
     file_format: OutputFormat | None = None,
+    slots: Callable[[], int] = lambda: 0,
 ) -> None:
-    from jobrunner.cli.display import make_display
+    from jobrunner.cli.display import IdleSlotsHint, make_display
 
     job = f"{handle.id}{where.arguments()}"
 
     try:
-        with make_display() as display:
+        with make_display() as display, IdleSlotsHint(slots, display.write) as hint:
             for status in handle.watch(timeout):
                 display.show(status)
+                hint.update(status)
     except TimeoutError as error:
         raise Unavailable(f"{error}; it is still running: wait again, or `jobrunner kill {job}`") from error
     except KeyboardInterrupt:

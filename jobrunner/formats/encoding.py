@@ -37,28 +37,29 @@ _COMPRESSED = (
     (b"\xfd7zXZ\x00", "xz"),
     (b"\x04\x22\x4d\x18", "lz4"),
 )
-_UNPACK = "unpack it"
+_WHOLE = 'input_format = "files" passes each file to the map function'
+UNPACK = f"unpack it, or {_WHOLE}"
 _FOREIGN = (  # Magic numbers of binary formats.
-    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", _UNPACK),
-    (b"PK\x05\x06", "a ZIP archive", _UNPACK),
-    (b"7z\xbc\xaf\x27\x1c", "a 7z archive", _UNPACK),
-    (b"Rar!\x1a\x07", "a RAR archive", _UNPACK),
-    (b"\x1f\x9d", "compressed by `compress`", _UNPACK),
-    (b"\x89LZO\x00", "compressed by lzop", _UNPACK),
-    (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", _UNPACK),
-    (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", _UNPACK),
+    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", UNPACK),
+    (b"PK\x05\x06", "a ZIP archive", UNPACK),
+    (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK),
+    (b"Rar!\x1a\x07", "a RAR archive", UNPACK),
+    (b"\x1f\x9d", "compressed by `compress`", UNPACK),
+    (b"\x89LZO\x00", "compressed by lzop", UNPACK),
+    (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", UNPACK),
+    (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", UNPACK),
     (b"SEQ\x06", "a Hadoop SequenceFile", 'input_format = "sequence" reads it'),
     (b"PAR1\x15", "a Parquet file", 'input_format = "parquet" reads it'),
     (b"ARROW1\x00\x00", "an Arrow file", "convert it to Parquet"),
     (b"Obj\x01", "an Avro file", "read it with a custom format, as in examples/avro_format.py"),
-    (b"SQLite format 3\x00", "an SQLite database", "export its tables"),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", "save it as CSV"),
-    (b"\x89PNG\r\n\x1a\n", "an image", "use text input"),
-    (b"\xff\xd8\xff", "an image", "use text input"),
-    (b"\x7fELF", "a program", "use text input"),
+    (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_WHOLE}"),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_WHOLE}"),
+    (b"\x89PNG\r\n\x1a\n", "an image", _WHOLE),
+    (b"\xff\xd8\xff", "an image", _WHOLE),
+    (b"\x7fELF", "a program", _WHOLE),
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
-_NUL_HEADED = ((b"ORC", "an ORC file", "convert it to Parquet"), (b"%PDF-", "a PDF", "use text input"))
+_NUL_HEADED = ((b"ORC", "an ORC file", "convert it to Parquet"), (b"%PDF-", "a PDF", _WHOLE))
 
 
 class Content(msgspec.Struct, frozen=True):
@@ -90,7 +91,7 @@ def recognise_text(head: bytes, *, encoding: str = "") -> Content:
         if head.startswith(magic):
             return Content(foreign=f"{what}: {help}")
     if head[257:262] == b"ustar":
-        return Content(foreign=f"a tar archive: {_UNPACK}")
+        return Content(foreign=f"a tar archive: {UNPACK}")
     for mark, name in _MARKS:
         if head.startswith(mark):
             return Content(mark=len(mark), encoding=name)

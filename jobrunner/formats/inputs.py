@@ -33,6 +33,8 @@ from jobrunner.storage.urls import compression_of, is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
+SHARED_BYTES_MAX = 16 << 20  # Several tasks may divide the records of a file up to this size. See `_RecordShare`.
+
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _THREADS = 16
 _PROBLEMS_SHOWN = 5
@@ -65,6 +67,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     """The job's settings for reading input, and the task's callbacks.
 
     split_bytes, encoding, errors, line_bytes_max: The `input` settings of the same names.
+    tasks:       In the submitter, the number of map tasks that this input should get, or 0 if `split_bytes` decides.
     batches:     True if the map function takes Arrow record batches.
     partitioned: False if directory names must not be read as partition columns.
     counters:    The task's input counters.
@@ -76,6 +79,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     encoding: str = ""
     errors: str = "strict"
     line_bytes_max: int = 1 << 30
+    tasks: int = 0
     batches: bool = False
     partitioned: bool = True
     counters: MutableMapping[str, int] = {}
@@ -160,6 +164,7 @@ class InputFormat:
 
     __slots__ = ()
     preload: ClassVar[tuple[str, ...]] = ()
+    one_record_per_file: ClassVar[bool] = False  # Internal. Files are neither split nor opened, and empty ones count.
     required_extra: ClassVar[Extra | None] = None
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
@@ -198,6 +203,10 @@ class FileInputFormat(InputFormat):
         `stream` is the whole file, buffered and positioned at offset 0. It is seekable unless it is being decompressed.
         The range covers the file unless `is_splittable` returned True. Raise an exception if the file is truncated.
         """
+        raise NotImplementedError
+
+    def open_unread(self, file: InputFile) -> RecordReader:
+        """Return the record of a file without opening it. Internal, and replaces `read` if `one_record_per_file`."""
         raise NotImplementedError
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
@@ -240,7 +249,7 @@ class FileInputFormat(InputFormat):
                 whole.add(number)
         refuse_files(problems, self.description or f"{type(self).__name__} files")
         largest = max((files[n] for n in whole if not files[n].ranges), key=lambda file: file.bytes, default=None)
-        if largest and largest.bytes > _LARGE_SPLITS * context.split_bytes:
+        if largest and largest.bytes > max(_LARGE_SPLITS * context.split_bytes, context.tasks and SHARED_BYTES_MAX):
             text = "input %s is not splittable, so a single map task reads all %d MiB"
             logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
         return whole
@@ -319,6 +328,8 @@ def open_file_range(
 ) -> RecordReader:
     """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
     file = files[file_range.file]
+    if plan.format.one_record_per_file:
+        return cast(FileInputFormat, plan.format).open_unread(file)
     context = ReadContext(
         encoding=plan.encoding, errors=plan.errors, line_bytes_max=plan.line_bytes_max, batches=batches,
         counters=counters, skip_record=skip_record if plan.bad_records != "fail" else None, progress=progress,
@@ -335,6 +346,10 @@ def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> 
 
 def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
     """Open a byte range. Iteration raises InputChanged, BadInput, OSError, and any error from the format."""
+    if format.one_record_per_file:
+        return format.open_unread(byte_range.file)
+    if byte_range.file.by_records and byte_range.end - byte_range.start < byte_range.file.bytes:
+        return _RecordShare(format, byte_range)
     return _FileReader(format, byte_range)
 
 
@@ -455,6 +470,49 @@ class _FileReader(_FormatReader):
                 why = f"column {name} in its path: {texts[name]!r} is not a valid {kind}"
                 raise BadInput(f"{url}: {why}", url=url, offset=0) from error
         return values
+
+
+class _RecordShare(RecordReader):
+    """The consecutive records of a small file whose share of all records equals a byte range's share of the file.
+
+    This divides any file evenly, such as a compressed one or a single row group. It costs each task two passes over the
+    file, the first of which counts the records.
+    """
+
+    def __init__(self, format: FileInputFormat, byte_range: ByteRange) -> None:
+        self._format, self._range = format, byte_range
+        self._reader, self._skipped = RecordReader(), 0
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._read(iter)
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return self._read(lambda reader: reader.batches())
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._reader.position(self._skipped + record)
+
+    def _read(self, pull: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
+        byte_range, size = self._range, self._range.file.bytes
+        count = sum(map(len, pull(self._open(reports=byte_range.start == 0))))
+        first, end = ((2 * count * offset + size) // (2 * size) for offset in (byte_range.start, byte_range.end))
+        self._reader, at = self._open(reports=False), 0
+        for records in pull(self._reader) if first < end else ():
+            self._skipped = max(0, first - at)
+            if self._skipped < len(records):
+                yield records[self._skipped : end - at]
+            at += len(records)
+            if at >= end:
+                break
+        check_unchanged(byte_range.file)
+
+    def _open(self, *, reports: bool) -> RecordReader:
+        """Open the whole file. Only one pass of one task `reports` bad records and counters."""
+        file, context = self._range.file, self._range.context
+        if not reports:
+            skip_record = None if context.skip_record is None else lambda *record: None
+            context = msgspec.structs.replace(context, counters={}, skip_record=skip_record)
+        return _FileReader(self._format, ByteRange(file, 0, file.bytes, context))
 
 
 def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name: str) -> Iterator[Any]:

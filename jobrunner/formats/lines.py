@@ -22,7 +22,7 @@ from typing import Any, BinaryIO, ClassVar, cast
 import msgspec
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, TextFile, check_encoding, open_text, recognise
+from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, UNPACK, TextFile, check_encoding, open_text, recognise
 from jobrunner.formats.inputs import (
     BadRecord,
     ByteRange,
@@ -72,7 +72,7 @@ class LineFormat(FileInputFormat):
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         encoding = self.encoding or context.encoding
         check_encoding("encoding" if self.encoding else "input.encoding", encoding)
-        archives = [f"{shown_url(file.url)} is an archive: unpack it" for file in files if is_archive(file.url)]
+        archives = [f"{shown_url(file.url)} is an archive: {UNPACK}" for file in files if is_archive(file.url)]
         refuse_files(archives, self.description)
         return FileInputFormat.check_files(msgspec.structs.replace(cast(Any, self), encoding=encoding), files, context)
 

@@ -36,6 +36,7 @@ BUILT_IN = {
     "lines": "jobrunner.formats.text:Lines",
     "records": "jobrunner.formats.fixed:Records",
     "sequence": "jobrunner.formats.sequence:SequenceFile",
+    "files": "jobrunner.formats.whole_files:Files",
 }
 ENTRY_POINT_GROUP = "jobrunner.formats"
 

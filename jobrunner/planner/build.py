@@ -29,13 +29,14 @@ from jobrunner.spec.plan_values import (
     OutputTarget,
     ShufflePlan,
 )
-from jobrunner.spec.settings import Settings
+from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
     from jobrunner.storage.listing import Listing
 
 SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
+_SLACK_SHARE = 8  # `spread_splits` keeps a file whole if the split then misses its size by at most 1/8.
 
 
 def plan_splits(
@@ -44,21 +45,59 @@ def plan_splits(
     split_bytes: int,
     files_max: int,
     uncut: Container[int] = frozenset(),
-    sources: Sequence[int] = (),
     ranges: Sequence[int] = (),
 ) -> Splits:
     """Plan the input splits for files of the given sizes in bytes.
 
     Each byte belongs to exactly one byte range, and ranges are in file order. Files whose index is in `uncut` are not
-    split. `sources` maps each file to its input; files from different inputs never share a split. Where
-    `ranges` is nonzero, it overrides the other limits with the number of equal ranges of a file.
+    split. Where `ranges` is nonzero, it overrides the other limits with the number of equal ranges of a file.
 
     An empty file produces no range. Completely empty input produces one empty split, so that such a job needs no
     special handling.
     """
     assert split_bytes >= 1 and files_max >= 1
     file_ranges = _file_ranges(sizes, split_bytes, uncut, ranges or [0] * len(sizes))
-    return Splits.pack(_splits(file_ranges, split_bytes, files_max, sources or [0] * len(sizes)))
+    return Splits.pack(_splits(file_ranges, split_bytes, files_max))
+
+
+def spread_splits(
+    files: Mapping[int, InputFile], tasks: int, *, files_max: int, uncut: Container[int], are_records: bool = False
+) -> Iterator[list[FileRange]]:
+    """Yield about `tasks` splits of similar size for the files with these indices, or fewer if they cannot be cut.
+
+    If the files `are_records`, none is cut, empty ones count, and their number weighs as much as their size.
+    """
+    per_file = sum(abs(file.bytes) for file in files.values()) // max(1, len(files)) + 1 if are_records else 0
+    pieces = [piece for number, file in files.items() if file.bytes or are_records for piece in _pieces(number, file)]
+    cuttable = set() if are_records else {n for n, file in files.items() if n not in uncut and not file.ranges}
+    left = sum(piece.length + per_file for piece in pieces)  # Includes `split`.
+    split, filled = list[FileRange](), 0
+    for done, whole in enumerate(pieces):
+        piece = whole
+        while True:
+            target = -(-left // tasks)
+            room, slack = target - filled, target // _SLACK_SHARE
+            if piece.file in cuttable:
+                is_full = room <= slack
+            else:
+                is_full = 2 * room < piece.length + per_file or (not cuttable and len(pieces) - done < tasks)
+            if split and ((is_full and tasks > 1) or piece.start or len(split) >= files_max):
+                yield split
+                split, left, filled, tasks = [], left - filled, 0, max(1, tasks - 1)
+            elif piece.file in cuttable and piece.length > room + slack:
+                split.append(FileRange(piece.file, piece.start, room))
+                piece, filled = FileRange(piece.file, piece.start + room, piece.length - room), target
+            else:
+                break
+        split.append(piece)
+        filled += piece.length + per_file
+    yield from [split] if split else ()
+
+
+def _pieces(number: int, file: InputFile) -> list[FileRange]:
+    """Return a file as one range, or as the ranges of a compressed file that several tasks read."""
+    size = abs(file.bytes)
+    return list(_equal_ranges(number, size, file.ranges)) if file.ranges else [FileRange(number, 0, size)]
 
 
 def _plan_stage_splits(
@@ -66,29 +105,34 @@ def _plan_stage_splits(
 ) -> tuple[Splits, dict[str, int]]:
     """Return the job's splits, and how many of them each stage without parents reads. `files` are sorted by input."""
     roots = [node for node in spec.stages if not node.parents]
-    sizes = [max(1, file.bytes) if file.bytes else 0 for file in files]  # Files of unknown size count as 1 byte.
-    sources = [file.source for file in files]
-    # An opaque split is a task of its own.
-    groups = [file.source if file.split is None else -1 - number for number, file in enumerate(files)]
-    ranges, each = [file.ranges for file in files], []
+    each = []
     for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
-        own = [size if node.first_source <= source < end else 0 for size, source in zip(sizes, sources, strict=True)]
-        split_bytes, files_max = settings.input.split_bytes, settings.input.split_files_max
-        each.append(
-            plan_splits(own, split_bytes=split_bytes, files_max=files_max, uncut=uncut, sources=groups, ranges=ranges)
-        )
-    splits = each[0] if len(each) == 1 else Splits.pack(split for some in each for split in some)
-    return splits, {node.name: len(some) for node, some in zip(roots, each, strict=True)}
+        own = [_source_splits(spec, source, files, settings.input, uncut) for source in range(node.first_source, end)]
+        each.append([split for some in own for split in some if split] or [[]])
+    counts = {node.name: len(some) for node, some in zip(roots, each, strict=True)}
+    return Splits.pack(split for some in each for split in some), counts
 
 
-def _splits(
-    ranges: Iterable[FileRange], split_bytes: int, files_max: int, sources: Sequence[int]
-) -> Iterator[list[FileRange]]:
+def _source_splits(
+    spec: JobSpec, source: int, files: Sequence[InputFile], section: InputSection, uncut: Container[int]
+) -> Iterable[list[FileRange]]:
+    own = {number: file for number, file in enumerate(files) if file.source == source}
+    if any(file.split is not None for file in own.values()):
+        return [[FileRange(number, 0, 1)] for number in own]
+    if spec.map_tasks and (tasks := spec.map_tasks[source]):
+        are_records = input_format(spec.sources[source].format).one_record_per_file
+        return spread_splits(own, tasks, files_max=section.split_files_max, uncut=uncut, are_records=are_records)
+    sizes = [abs(file.bytes) if file.source == source else 0 for file in files]  # An unknown size counts as 1 byte.
+    ranges, files_max = [file.ranges for file in files], section.split_files_max
+    return plan_splits(sizes, split_bytes=section.split_bytes, files_max=files_max, uncut=uncut, ranges=ranges)
+
+
+def _splits(ranges: Iterable[FileRange], split_bytes: int, files_max: int) -> Iterator[list[FileRange]]:
     split: list[FileRange] = []
     filled = 0
     for file_range in ranges:
         full = filled + file_range.length > split_bytes or len(split) >= files_max
-        if split and (full or file_range.start or sources[file_range.file] != sources[split[0].file]):
+        if split and (full or file_range.start):
             yield split
             split, filled = [], 0
         split.append(file_range)
@@ -101,8 +145,7 @@ def _file_ranges(
 ) -> Iterator[FileRange]:
     for file, (size, count) in enumerate(zip(sizes, ranges, strict=True)):
         if count:
-            ends = sorted({size * number // count for number in range(count + 1)})
-            yield from (FileRange(file, start, end - start) for start, end in pairwise(ends))
+            yield from _equal_ranges(file, size, count)
             continue
         start = 0
         while (size - start) * 10 > split_bytes * SLOP_TENTHS and file not in uncut:
@@ -110,6 +153,11 @@ def _file_ranges(
             start += split_bytes
         if size > start:
             yield FileRange(file, start, size - start)
+
+
+def _equal_ranges(file: int, size: int, count: int) -> Iterator[FileRange]:
+    ends = sorted({size * number // count for number in range(count + 1)})
+    return (FileRange(file, start, end - start) for start, end in pairwise(ends))
 
 
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
@@ -228,6 +276,8 @@ def build_plan(
     files, compression = listing.files, settings.output.compression
     splits, split_counts = _plan_stage_splits(spec, files, settings, uncut)
     tasks_max = settings.limits.tasks_max
+    if len(splits) > tasks_max and sum(spec.map_tasks) > tasks_max:
+        raise SpecError(f"mappers: found {len(splits)} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
     if len(splits) > tasks_max:
         raise SpecError(
             f"input.split_bytes: found {settings.input.split_bytes}, which makes {len(splits)} map tasks, "

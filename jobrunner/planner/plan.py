@@ -69,8 +69,12 @@ class Splits(PlanValue, array_like=True, frozen=True):
         first = ends[partition - 1] if partition else 0
         return [FileRange(file[row], start[row], length[row]) for row in range(first, ends[partition])]
 
+    def files(self) -> list[int]:
+        """Return the indices of the files that some split reads, in order."""
+        return list(dict.fromkeys(_columns(self)[1]))
+
     def reading(self, first: int, end: int) -> range:
-        """Return the partitions that read files `first` to `end - 1`, which must not all be empty."""
+        """Return the partitions that read files `first` to `end - 1`, some of which must be in a split."""
         ends, file, _, _ = _columns(self)
         return range(bisect_right(ends, bisect_left(file, first)), bisect_left(ends, bisect_left(file, end)) + 1)
 
@@ -247,9 +251,9 @@ def blob_hash(data: bytes) -> Hash:
 def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath, ...]:
     """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
-    Empty files and opaque splits are skipped, because no task opens them.
+    Opaque splits and files that are in no split are skipped, because no task opens them.
     """
-    numbers = [number for number, file in enumerate(files) if file.bytes and file.split is None]
+    numbers = [number for number in splits.files() if files[number].split is None]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
     runs = [(directory.split("/"), next(run)) for directory, run in by_directory]
     depth = max((len(parts) for parts, _ in runs), default=0)
@@ -263,7 +267,7 @@ def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath,
     firsts = [first for _, first in runs[:: -(-len(runs) // INPUT_PATHS_MAX) or 1]]
     paths = []
     for first, end in zip(firsts, [*firsts[1:], len(files)], strict=False):
-        urls = [file.url for file in files[first:end] if file.bytes and file.split is None]
+        urls = [files[number].url for number in numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]]
         pairs = zip(min(urls).split("/"), max(urls).split("/"), strict=False)
         url = "/".join(part for part, _ in takewhile(lambda pair: pair[0] == pair[1], pairs)) or urls[0]
         partitions = splits.reading(first, end) if len(firsts) > 1 else range(len(splits))

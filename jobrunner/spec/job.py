@@ -67,6 +67,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
+    map_tasks: tuple[int, ...] = ()  # For each input of files. With 0 or none, `input.split_bytes` decides.
     on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
     output_format: PlannedFormat = "text"
 

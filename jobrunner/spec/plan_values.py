@@ -24,7 +24,7 @@ class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Base class of plan structs."""
 
 
-class InputFile(PlanValue, frozen=True, omit_defaults=True):
+class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     """An input file with its size and version. The job fails if they change while it runs."""
 
     url: str
@@ -32,12 +32,13 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True):
     mtime_ns: int  # -1 if the store has none.
     etag: str = ""
     source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
-    link: str = ""  # The symlinked path under which the file was listed, if its partition columns differ.
+    link: str = ""  # The symlinked path under which the file was listed, if readers need it.
     split: builtins.bytes | None = None  # If set, this is an opaque split rather than a file, and `url` is its name.
     # A compressed file that several tasks read: their number, and the estimated size of the decompressed text. Each
     # reads the part of the text that is proportional to its byte range, and the last one reads to the end.
     ranges: int = 0
     text_bytes: int = 0
+    by_records: bool = False  # A byte range of this small file stands for the same share of its records.
 
 
 class FileRange(PlanValue, array_like=True, frozen=True):

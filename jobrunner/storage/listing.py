@@ -16,7 +16,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
@@ -69,18 +69,22 @@ class _Notes(msgspec.Struct):
     problems: list[str] = []
     directories: list[InputDirectory] = []
     named: dict[str, set[str]] = {}  # Explicitly named files, by directory.
+    keeps_links: bool = False
 
 
-def list_sources(sources: Sequence[Sequence[str]]) -> Listing:
-    """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError."""
+def list_sources(sources: Sequence[Sequence[str]], keeping_links: Container[int] = ()) -> Listing:
+    """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
+
+    `keeping_links` has the indices of the sources to list with `keeps_links`.
+    """
     if len(sources) == 1:
-        return list_inputs(sources[0])
+        return list_inputs(sources[0], keeps_links=0 in keeping_links)
     files: list[InputFile] = []
     directories: list[InputDirectory] = []
     problems: list[str] = []
     for number, inputs in enumerate(sources):
         try:
-            listing = list_inputs(inputs)
+            listing = list_inputs(inputs, keeps_links=number in keeping_links)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
             directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
         except SpecError as error:
@@ -89,9 +93,12 @@ def list_sources(sources: Sequence[Sequence[str]]) -> Listing:
     return Listing(tuple(files), tuple(directories))
 
 
-def list_inputs(inputs: Sequence[str]) -> Listing:
-    """List the files of one source, in the client. Raises a single SpecError for all invalid URLs."""
-    notes = _Notes()
+def list_inputs(inputs: Sequence[str], *, keeps_links: bool = False) -> Listing:
+    """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
+
+    With `keeps_links`, every symbolic link is a file of its own, even if its target is listed too.
+    """
+    notes = _Notes(keeps_links=keeps_links)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
     with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
@@ -106,7 +113,8 @@ def list_inputs(inputs: Sequence[str]) -> Listing:
             notes.directories += more.directories
     refuse_inputs(notes.problems)
     named = (InputDirectory(os.path.realpath(path), named=frozenset(names)) for path, names in notes.named.items())
-    return Listing(_distinct(files), (*notes.directories, *named))
+    distinct = tuple({file.link or file.url: file for file in files}.values()) if keeps_links else _distinct(files)
+    return Listing(distinct, (*notes.directories, *named))
 
 
 def list_names(url: str) -> list[str]:
@@ -242,7 +250,7 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
             names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in os.walk(real) for name in some]
             _refuse_hidden(names, path, problems)
     else:
-        yield from _file(real, link, status, problems)
+        yield from _file(real, link, status, notes)
 
 
 def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None:
@@ -255,9 +263,10 @@ def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None
         problems.append(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
 
 
-def _file(real: str, link: str, status: os.stat_result, problems: list[str]) -> Iterator[InputFile]:
+def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterator[InputFile]:
     """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
-    if link == real or path_columns(link).items() <= path_columns(real).items():
+    problems = notes.problems
+    if link == real or (not notes.keeps_links and path_columns(link).items() <= path_columns(real).items()):
         link = ""
     if not is_text(real + link):
         problems.append(f"{link if is_text(real) else real!a}: the name is not UTF-8")
@@ -304,7 +313,7 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
             continue
         real = os.path.realpath(entry.path) if entry.is_symlink() else entry.path
         if not stat.S_ISDIR(status.st_mode):
-            yield from _file(real, f"{link}/{entry.name}", status, problems)
+            yield from _file(real, f"{link}/{entry.name}", status, notes)
             continue
         identity = (status.st_dev, status.st_ino)
         if identity not in above:

@@ -38,7 +38,12 @@ SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-Snappy
 
 
 def test_every_built_in_format_is_checked() -> None:
-    assert {*OUTPUTS, "sequence"} == set(BUILT_IN)
+    assert {*OUTPUTS, "sequence", "files"} == set(BUILT_IN)
+
+
+def test_files_as_records(tmp_path: Path) -> None:
+    (tmp_path / "x.gz").write_bytes(b"\0not gzip")
+    check_input_format("files", tmp_path / "x.gz", detects_truncation=False)
 
 
 @pytest.mark.parametrize(("name", "case"), [(name, case) for name, cases in OUTPUTS.items() for case in cases])

@@ -35,6 +35,7 @@ UUID = "00000000-0000-0000-0000-00000000004d"
 EXAMPLE = {
     "input": ["-a", "b c"],
     "output": "--out",
+    "mappers": 5,
     "reducers": 0,
     "params": {"pattern": "a=b", "empty": ""},
     "if_exists": "replace",

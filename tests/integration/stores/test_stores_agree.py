@@ -5,9 +5,11 @@ from typing import Any
 
 import pytest
 
+from jobrunner import File
 from jobrunner.api.input_check import check_directories
 from jobrunner.commit.object_store.checks import check_store_output
 from jobrunner.errors import SpecError, StageGone
+from jobrunner.formats.inputs import InputChanged
 from jobrunner.ids import job_id_from_number
 from jobrunner.storage.capabilities import open_store, probe
 from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
@@ -174,7 +176,13 @@ def test_inputs_are_listed_range_read_and_checked_for_changes(
         assert file.read(10) == data[5_000_000:5_000_010]
         file.seek(0)
         assert b"".join(iter(lambda: file.read(1 << 20), b"")) == data
+    store.put("test/in/empty", b"")
+    assert [File(file).read() for file in list_inputs(["s3://test/in"]).files] == [data, data, b""]
+    with File(listed[1]).open() as file:
+        assert file.seek(-3, 2) and file.read() == data[-3:]
     store.put("test/in/b.txt", data[1:] + b"x")
+    with pytest.raises(InputChanged, match=r"s3://test/in/b\.txt"):
+        File(listed[1]).read()
     assert stat_input("s3://test/in/b.txt").etag != listed[1].etag
     with pytest.raises(SpecError, match=r"s3://test/nowhere.*No such file"):
         list_inputs(["s3://test/nowhere", "s3://test/in"])

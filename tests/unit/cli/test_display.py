@@ -3,10 +3,13 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from jobrunner.cli.connect import ClusterOptions
-from jobrunner.cli.display import UserOutput
+from jobrunner.cli.display import IdleSlotsHint, UserOutput
+from jobrunner.protocol.client import JobStatus
 from tests.support.cli_fakes import invoke
+from tests.support.job_status import STATUS
 
 
 def test_user_output_is_shown_once_in_complete_lines(tmp_path: Path) -> None:
@@ -55,3 +58,16 @@ def test_suggested_commands_include_cluster_options() -> None:
     assert (
         ClusterOptions("a:1", Path("my dir"), Path("t")).arguments() == " --cluster a:1 --dir 'my dir' --token-file t"
     )
+
+
+@pytest.mark.parametrize(("tasks", "running", "is_shown"), [(1, 1, True), (5, 5, False), (1, 0, False)])
+def test_mappers_are_suggested_while_few_tasks_read_input(tasks: int, running: int, is_shown: bool) -> None:
+    def status(running: int) -> JobStatus:
+        return replace(STATUS, stages=[replace(STATUS.stages[0], tasks=tasks, running=running)])
+
+    shown: list[str] = []
+    with IdleSlotsHint(lambda: 8, shown.append, after_s=3600) as hint:
+        hint.update(status(tasks))
+        hint.update(status(running))
+        hint.suggest()
+    assert ["--mappers 8" in line for line in shown] == [True] * is_shown
