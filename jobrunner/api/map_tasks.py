@@ -7,14 +7,13 @@
 `planner.build.spread_splits` then divides the files.
 """
 
-import inspect
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 from jobrunner.api.definition import JobDefinition
 from jobrunner.formats.inputs import FileInputFormat
 from jobrunner.formats.items import Items
+from jobrunner.functions.decorators import has_slot_setup, is_async
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import InputSection
 
@@ -71,9 +70,4 @@ def fills_slots(job: JobDefinition) -> list[bool]:
 
 def _is_expensive(function: Any) -> bool:
     """Return True for an async map function, and for a class with `setup_slot()`."""
-    while isinstance(function, partial):
-        function = function.func
-    kind = function if isinstance(function, type) else type(function)
-    calls = [one for call in (function, kind.__call__) for one in (call, inspect.unwrap(call))]
-    is_async = any(inspect.iscoroutinefunction(call) or inspect.isasyncgenfunction(call) for call in calls)
-    return is_async or hasattr(function, "setup_slot")
+    return is_async(function) or has_slot_setup(function)
