@@ -46,6 +46,7 @@ _NONE, _NUMBER, _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = (bytes([tag]) for 
 _INT64 = _NUMBER + b"\x80"
 _MINUS_INFINITY, _INFINITY, _NAN = _NUMBER + b"\x7e", _NUMBER + b"\x82", _NUMBER + b"\x83"
 _MORE = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
+_LONG_TERM = b"\xfe"  # Smaller terms of a continued fraction take one byte.
 
 _STR_TAG = _STR.decode()
 _NEXT_STR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and between two tuples of strings.
@@ -140,7 +141,7 @@ def _encode_fraction(numerator: int, denominator: int) -> bytes:
     terms = []
     while rest:
         term, denominator, rest = denominator // rest, rest, denominator % rest
-        terms.append(_encode_int(term)[1:])
+        terms.append(bytes([term]) if term < _LONG_TERM[0] else _LONG_TERM + _encode_int(term)[1:])
     terms.append(b"\xff")
     terms[::2] = [term.translate(_FLIP) for term in terms[::2]]
     return b"".join([_MORE, _BIG.pack(bits), _MORE, *terms])

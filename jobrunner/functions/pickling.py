@@ -10,25 +10,31 @@ values need no memo, so a whole list of them is pickled with one call and then c
 Naming a class costs several times as much as pickling one of its instances. Common classes and the job's own classes
 are therefore entered in the memo beforehand, by the prelude. Every process of a job registers the job's classes in the
 same order, which also identifies those that cannot be imported by name, such as a class defined inside a function.
+
+Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
+captures the value (see `Layout`), and snapshots are pickled together like immutable values.
 """
 
 import copyreg
+import dataclasses
 import io
 import pickle
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import cache, partial
 from importlib import import_module
-from types import SimpleNamespace
-from typing import Any
+from inspect import getattr_static, isdatadescriptor
+from operator import attrgetter, itemgetter
+from types import MemberDescriptorType, SimpleNamespace
+from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 from jobrunner.functions.reducers import BadValue
 
 _COMMON = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
-_MEMO_MAX = 32  # The memo is copied for each row.
+_MEMO_CLASSES_MAX = 16  # The memo is copied for each row.
 _UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
 _SEPARATOR = b"\xf7row\x91end\xc0"  # It does not overlap itself, so a value that contains it can only add matches.
 _PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
@@ -41,9 +47,8 @@ _shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
 def register_classes(classes: Sequence[type]) -> None:
     """Register the classes of the job that this process runs."""
     _shared[:] = dict.fromkeys([*_COMMON, *classes])
-    _initial_memo.cache_clear()
-    _prelude.cache_clear()
-    _own_reducers.cache_clear()
+    for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _own_reducers, layouts):
+        cached.cache_clear()
 
 
 def _shared_object(index: int) -> Any:
@@ -51,20 +56,117 @@ def _shared_object(index: int) -> Any:
 
 
 @cache
+def _memo_objects() -> list[Any]:
+    """Return the common objects, then two entries for each class: itself, and its `Layout.restore` or a placeholder."""
+    objects: list[Any] = list(_COMMON)
+    for kind, layout in _record_layouts().items():
+        objects += kind, layout.restore if layout else object()
+    return objects
+
+
+def _memo_object(index: int) -> Any:
+    return _memo_objects()[index]
+
+
+@cache
 def _initial_memo() -> Any:
     pickler = pickle.Pickler(io.BytesIO())
-    pickler.memo = {id(shared): (index, shared) for index, shared in enumerate(_shared[:_MEMO_MAX])}
+    pickler.memo = {id(shared): (index, shared) for index, shared in enumerate(_memo_objects())}
     return pickler.memo  # Assigning this view to another pickler is faster than assigning a dict.
 
 
 @cache
 def _prelude() -> bytes:
     """Return the opcodes that fill an unpickler's memo as `_initial_memo` does a pickler's."""
-    count = min(len(_shared), _MEMO_MAX)
-    opcodes = [pickle.GLOBAL, f"{__name__}\n{_shared_object.__name__}\n".encode()]
-    for index in (bytes([number]) for number in range(count)):
+    opcodes = [pickle.GLOBAL, f"{__name__}\n{_memo_object.__name__}\n".encode()]
+    for index in (bytes([number]) for number in range(len(_memo_objects()))):
         opcodes += pickle.DUP, pickle.BININT1, index, pickle.TUPLE1, pickle.REDUCE, pickle.BINPUT, index, pickle.POP
     return b"".join([*opcodes, pickle.POP])
+
+
+class Layout(NamedTuple):
+    """How to copy a value of one type without copying its items.
+
+    `snapshot` returns a list, dict or tuple of the items. If a value has any other state, the snapshot holds the value
+    itself, so that it does not count as flat. `restore` converts a snapshot to a value; None means that it is one.
+    """
+
+    snapshot: Callable[[Any], Any]
+    restore: Callable[[Any], Any] | None = None
+
+
+NO_LAYOUT = Layout(lambda value: (value,))
+
+
+@cache
+def layouts() -> dict[Any, Layout]:
+    """Return the layouts of the built-in containers, and of the job's dataclasses and named tuples."""
+    containers = {tuple: Layout(tuple), list: Layout(list.copy), dict: Layout(dict.copy)}
+    sets = {kind: Layout(tuple, kind) for kind in (set, frozenset)}
+    records = {kind: layout for kind, layout in _record_layouts().items() if layout and _has_default_pickling(kind)}
+    return {**containers, **sets, **records}
+
+
+@cache
+def _record_layouts() -> dict[type, Layout | None]:
+    return {kind: _record_layout(kind) for kind in _shared[len(_COMMON) :][:_MEMO_CLASSES_MAX]}
+
+
+def _record_layout(kind: Any) -> Layout | None:
+    if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
+        return Layout(tuple, partial(tuple.__new__, kind))
+    if not hasattr(kind, "__dataclass_fields__") or kind.__new__ is not object.__new__:
+        return None
+    names = [field.name for field in dataclasses.fields(kind)]
+    slots = [name for base in kind.__mro__ for name, item in vars(base).items() if type(item) is MemberDescriptorType]
+    if any(name not in slots and isdatadescriptor(getattr_static(kind, name, None)) for name in names):
+        return None
+    has_dict = bool(kind.__dictoffset__)
+    if len(names) < 2 or set(slots) != set(() if has_dict else names):
+        return None
+    return Layout((_dict_reader if has_dict else _slots_reader)(names), _compile_restore(kind, names))
+
+
+def _dict_reader(names: list[str]) -> Callable[[Any], Any]:
+    get_all, count = itemgetter(*names), len(names)
+
+    def snapshot(value: Any) -> Any:
+        try:
+            return get_all(state) if len(state := value.__dict__) == count else (value,)
+        except KeyError:
+            return (value,)
+
+    return snapshot
+
+
+def _slots_reader(names: list[str]) -> Callable[[Any], Any]:
+    get_all = attrgetter(*names)
+
+    def snapshot(value: Any) -> Any:
+        try:
+            return get_all(value)
+        except AttributeError:
+            return (value,)
+
+    return snapshot
+
+
+def _compile_restore(kind: Any, names: list[str]) -> Callable[[Any], Any]:
+    """Compile a function that sets the fields of a new instance. Like pickle, it does not call the constructor."""
+    if kind.__setattr__ is object.__setattr__:
+        body = "".join(f"self.{name}, " for name in names) + "= items"
+    else:
+        body = "; ".join(f"assign(self, {name!r}, items[{index}])" for index, name in enumerate(names))
+    scope = {"kind": kind, "new": object.__new__, "assign": object.__setattr__}
+    exec(f"def restore(items): self = new(kind); {body}; return self", scope)
+    return scope["restore"]  # type: ignore[no-any-return]
+
+
+def _has_default_pickling(kind: type) -> bool:
+    """Return True unless the class customizes its state. The standard library's generated methods do not."""
+    names = (*_PICKLE_METHODS, "__getstate__", "__setstate__", "__getattr__", "__getattribute__")
+    modules = {getattr(getattr(kind, name, None), "__module__", None) for name in names}
+    return modules <= {None, "collections", "dataclasses"} and kind not in copyreg.dispatch_table
 
 
 @cache
@@ -92,8 +194,9 @@ def _new_instance(base: Any, kind: type, *arguments: Any) -> Any:
     return base.__new__(kind, *arguments)
 
 
-def _dispatch_table() -> dict[type, Any]:
-    table = {ZoneInfo: _reduce_zone, **_own_reducers(), **copyreg.dispatch_table}
+def _dispatch_table() -> dict[Any, Any]:
+    direct = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # Skips object.__reduce_ex__.
+    table: dict[Any, Any] = {**direct, ZoneInfo: _reduce_zone, **_own_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
         table[dateutil_zone] = _reduce_dateutil_zone
     return table
@@ -136,6 +239,16 @@ class RowPickler:
         finally:
             self._pickler.fast = False
         return rows if len(rows) == len(values) else list(map(self.dump, values))
+
+    def dump_snapshots(self, snapshots: Sequence[Any], kinds: Sequence[Any]) -> list[bytes]:
+        """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
+        rows = self.dump_immutable(snapshots)
+        restorers = {kind: layouts().get(kind, NO_LAYOUT).restore for kind in set(kinds)}
+        heads = {kind: bytes([*pickle.BINGET, _memo_objects().index(call)]) for kind, call in restorers.items() if call}
+        if not heads:
+            return rows
+        tail = pickle.TUPLE1 + pickle.REDUCE
+        return [heads[kind] + row + tail if kind in heads else row for kind, row in zip(kinds, rows, strict=True)]
 
     def _take_written(self) -> bytes:
         data = b"".join(self._written)

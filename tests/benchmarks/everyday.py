@@ -139,12 +139,12 @@ def measure(python: str, side: str, name: str, data: Path) -> tuple[float, int]:
         return seconds, sum(sum(map(hash, part.read_bytes().splitlines())) for part in output.glob("part-*"))
 
 
-def compare(name: str, pythons: dict[str, str], data: Path, rounds: int, spark_rounds: int) -> dict[str, float]:
+def compare(name: str, pythons: dict[str, str], data: Path, rounds: int, slow_rounds: int) -> dict[str, float]:
     """Print a job's median times, and return the median ratio of jobrunner's time to that of each other side."""
     seconds, digests = defaultdict(list), set()
     for number in range(rounds):
         for side, python in pythons.items():
-            if side != "spark" or number < spark_rounds:
+            if side in ("jobrunner", "pool") or number < slow_rounds:
                 elapsed, digest = measure(python, side, name, data)
                 seconds[side].append(elapsed)
                 digests.add(digest)
@@ -168,7 +168,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--sides", default="script,pool", help="what to compare jobrunner with (default: %(default)s)")
     parser.add_argument("--spark", metavar="PYTHON", help="also compare with PySpark, using this interpreter")
-    parser.add_argument("--spark-rounds", type=int, help="fewer rounds for PySpark, which is the slowest")
+    parser.add_argument("--slow-rounds", type=int, help="fewer rounds for the script and PySpark")
     parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.run:
@@ -181,8 +181,8 @@ def main() -> None:
         (data / "complete").touch()
     pythons = dict.fromkeys(["jobrunner", *options.sides.split(",")], sys.executable)
     pythons |= {"spark": options.spark} if options.spark else {}
-    spark_rounds = options.spark_rounds or options.rounds
-    ratios = {name: compare(name, pythons, data, options.rounds, spark_rounds) for name in options.jobs}
+    slow_rounds = options.slow_rounds or options.rounds
+    ratios = {name: compare(name, pythons, data, options.rounds, slow_rounds) for name in options.jobs}
     for title, names in (("basic", BASIC), ("rich types", RICH_TYPES)):
         for side in list(pythons)[1:]:
             if some := [ratios[name][side] for name in names if name in ratios]:

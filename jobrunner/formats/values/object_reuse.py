@@ -26,6 +26,7 @@ SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
 IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
 _CONTAINERS = frozenset({list, dict, np.ndarray})
 _LARGE_BYTES = 65_536
+_SHORT_ITEMS = 64
 
 
 class RefilledList(TaskError):
@@ -91,5 +92,8 @@ def is_large(item: Any) -> bool:
 
 
 def _size(value: Any) -> int:
-    """Return the size of a value in bytes. That of a tuple is the size of its items."""
-    return sum(map(getsizeof, value)) if type(value) is tuple else getsizeof(value)
+    """Return the size of a value in bytes. That of a tuple, or of a short list or dict, is the size of its items."""
+    kind = type(value)
+    if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_ITEMS):
+        return sum(map(getsizeof, value.values() if kind is dict else value))
+    return getsizeof(value)

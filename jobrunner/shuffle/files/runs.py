@@ -37,15 +37,20 @@ class Run(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RowsRun:
-    """In-memory rows, with `order` holding their sorted indices."""
+    """In-memory rows, with their sorted indices in `order` and `key_order` (see `sorted_chunks`)."""
 
     rows: Any = field(repr=False)
     order: Any = field(repr=False)
     limits: ShufflePlan
+    key_order: Any = field(default=None, repr=False)
     peak: int = 0  # The rows are already in memory.
 
     def batches(self) -> Iterator[Any]:
-        return even_batches(sorted_chunks(self.rows, self.order, bytes_max=self.limits.batch_bytes), self.limits)
+        return even_batches(self.chunks(), self.limits)
+
+    def chunks(self) -> Iterator[Any]:
+        """Yield the rows in batches whose sizes are only approximately limited."""
+        return sorted_chunks(self.rows, self.order, self.key_order, bytes_max=self.limits.batch_bytes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ emitted it, pickled, and is empty if the key can be decoded instead. The type of
 This module also decodes rows to plain columns, and builds and splits composite keys.
 """
 
+import sys
 from array import array
-from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from types import NoneType
 from typing import Any
@@ -34,12 +34,13 @@ from jobrunner.functions.keys import (
     normalize_key,
     without_tags,
 )
-from jobrunner.functions.pickling import RowPickler, load_rows
+from jobrunner.functions.pickling import RowPickler, layouts, load_rows
 from jobrunner.functions.reducers import BadValue
 
 PICKLED = pa.large_binary()
 ENCODED = pa.binary()
 _ENCODED_LENGTH_MAX = 1 << 26  # Total length of the strings in one new ENCODED column, whose offsets have 32 bits.
+_FLAT_ITEMS_MAX = 64  # A larger mutable container is pickled immediately, so that its size is known.
 
 
 def make_rows(keys: Any, values: Any, originals: Any = None) -> Any:
@@ -145,44 +146,56 @@ def value_column(values: Sequence[Any], kind: type | None = None) -> Any:
 
 
 def _pickle_all(values: Sequence[Any], *, are_immutable: bool) -> Any:
-    captured = CapturedValues()
     if are_immutable:
-        captured.values += values
-    else:
-        deque(map(captured.add, values), 0)
+        return binary_column(RowPickler().dump_immutable(values), PICKLED)
+    captured = CapturedValues()
+    captured.extend(values)
     return captured.column()
 
 
 class CapturedValues:
     """Snapshots of values, for a pickled column.
 
-    Mutable values are pickled immediately. The others, which callers may also append to `values`, are pickled together.
+    Immutable and flat values are pickled together at the end, and all others immediately. The row of a value must not
+    depend on its neighbors, because the digest of a map's output is independent of their order.
     """
 
     def __init__(self) -> None:
-        self.values: list[Any] = []  # With None in place of mutable values.
+        self.snapshots: list[Any] = []  # With None in place of the values that are pickled already.
         self.bytes = 0  # Size of the pickles so far.
+        self._kinds: list[Any] = []
         self._pickles: dict[int, bytes] = {}
         self._pickler = RowPickler()
+        self._copiers = {kind: layout.snapshot for kind, layout in layouts().items()}
 
-    def add(self, value: Any) -> None:
-        """Add a value. Raises BadValue."""
-        if type(value) in IMMUTABLE or (type(value) is tuple and IMMUTABLE.issuperset(map(type, value))):
-            self.values.append(value)
-        else:
-            self.add_mutable(value)
-
-    def add_mutable(self, value: Any) -> None:
-        """Add a value by pickling it. Raises BadValue."""
-        row = self._pickles[len(self.values)] = self._pickler.dump(value)
-        self.values.append(None)
-        self.bytes += len(row)
+    def extend(self, values: Iterable[Any], bytes_max: int = sys.maxsize) -> None:
+        """Capture each value before taking the next one. Stop early if `bytes` exceeds `bytes_max`. Raises BadValue."""
+        snapshots, kinds, copiers, immutable = self.snapshots, self._kinds, self._copiers, IMMUTABLE
+        for value in values:
+            kind, copy = type(value), value
+            if kind not in immutable:
+                if kind is tuple:
+                    items = value
+                elif kind not in copiers or len(items := (copy := copiers[kind](value))) > _FLAT_ITEMS_MAX:
+                    items = (value,)
+                elif kind is dict:
+                    items = (*copy.values(), *copy)
+                for item in items:
+                    if type(item) not in immutable:
+                        row = self._pickles[len(snapshots)] = self._pickler.dump(value)
+                        self.bytes += len(row)
+                        kind = copy = None  # type: ignore[assignment]
+                        break
+            snapshots.append(copy)
+            kinds.append(kind)
+            if kind is None and self.bytes > bytes_max:
+                return
 
     def column(self) -> Any:
         """Return all values as a column. Raises BadValue."""
-        if len(self._pickles) == len(self.values):
+        if len(self._pickles) == len(self.snapshots):
             return binary_column(list(self._pickles.values()), PICKLED)
-        rows = self._pickler.dump_immutable(self.values)
+        rows = self._pickler.dump_snapshots(self.snapshots, self._kinds)
         for index, row in self._pickles.items():
             rows[index] = row
         return binary_column(rows, PICKLED)

@@ -53,7 +53,7 @@ def sort_order(column: Any) -> Indices:
     if len(column) <= _FEW_ROWS:
         return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
     if len(column) >= _MANY_ROWS and has_repeated_keys(column):
-        return _sort_distinct_keys(column)
+        return sort_groups(column)[0]
     keys = _key_words(column)
     offset = keys.common_prefix_bytes()
     order, ties, bytes_compared = _sort_words(keys.words(None, offset))
@@ -170,27 +170,33 @@ def has_repeated_keys(column: Any) -> bool:
     return len(sample.unique()) * 4 < len(sample) * 3
 
 
-def _sort_distinct_keys(column: Any) -> Indices:
-    """Sort the distinct keys, then all rows by the rank of their key."""
+def sort_groups(column: Any) -> tuple[Indices, Indices]:
+    """Return `sort_order` and the number of rows of each distinct key, in that order. Fast if many keys repeat."""
     encoded = column.dictionary_encode()
-    distinct = sort_order(encoded.dictionary)
+    indices, distinct = numbers_of(encoded.indices), sort_order(encoded.dictionary)
+    sizes = np.bincount(indices, minlength=len(distinct))[distinct]
     ranks = np.empty(len(distinct), np.uint64 if len(distinct) > 1 << 16 else np.uint16)
     ranks[distinct] = np.arange(len(distinct))
-    ranks = ranks[numbers_of(encoded.indices)]
+    ranks = ranks[indices]
     if ranks.dtype == np.uint16:
-        return np.argsort(ranks, kind="stable")  # numpy uses radix sort for 16-bit integers.
-    return _sort_words(ranks).rows
+        return np.argsort(ranks, kind="stable"), sizes  # numpy uses radix sort for 16-bit integers.
+    return _sort_words(ranks).rows, sizes
 
 
-def sorted_chunks(rows: Any, order: Indices, *, bytes_max: int = _GATHER_BYTES) -> Iterator[Any]:
-    """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order."""
+def sorted_chunks(
+    rows: Any, order: Indices, key_order: Indices | None = None, *, bytes_max: int = _GATHER_BYTES
+) -> Iterator[Any]:
+    """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order.
+
+    `key_order` names other rows with the same keys. Reading one row for all keys of a group avoids cache misses.
+    """
     if not len(order):
         return
     takers = list(map(_taker, rows.columns))
+    orders = [order if key_order is None else key_order, order, order]
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
-        some = order[start : start + count]
-        yield make_rows(*(take(some) for take in takers))
+        yield make_rows(*(take(some[start : start + count]) for take, some in zip(takers, orders, strict=False)))
 
 
 def _taker(column: Any) -> Callable[[Indices], Any]:

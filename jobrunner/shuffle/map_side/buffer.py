@@ -32,7 +32,7 @@ from jobrunner.formats.values.object_reuse import (
     is_large,
 )
 from jobrunner.functions.keys import DECODABLE, encode_joined, encode_keys, joined_keys, normalize_key
-from jobrunner.functions.pickling import RowPickler, load_rows
+from jobrunner.functions.pickling import NO_LAYOUT, Layout, RowPickler, layouts, load_rows
 from jobrunner.functions.reducers import BuiltinReducer, Count, Mean, Sum
 from jobrunner.functions.user_function import BadPair
 from jobrunner.shuffle.kernels.columns import (
@@ -61,7 +61,8 @@ _CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in
 _LONG_STEP = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
-_FLAT_BYTES: dict[Any, int] = {tuple: 48, list: 64, set: 216, frozenset: 216}  # Estimated sizes without the items.
+_FLAT_BYTES: dict[Any, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
+_TABLE_BYTES = 216  # The same for a set, a dict or an instance.
 
 _PAIR_TYPES = {tuple, list}
 _SMALL = IMMUTABLE - {str, bytes}
@@ -179,7 +180,7 @@ class _Chunk:
         objects   any values
 
     Each loop returns the remaining pairs for the next loop, or None. User code may modify a value after yielding
-    it, so the last loop pickles a mutable value before it advances the iterator.
+    it, so the last loop copies or pickles a mutable value before it advances the iterator.
     """
 
     def __init__(self, first: Any, reducer: BuiltinReducer | None, bytes_max: int) -> None:
@@ -197,7 +198,8 @@ class _Chunk:
         if rest is not None and self._captured is None:
             rest = self._read_scalars(rest)
         if rest is not None:
-            self._read_objects(rest)
+            assert self._captured is not None
+            self._captured.extend(self._read_objects(rest), self._bytes_max)
 
     def _read_counts(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         rest = _read_counts(pairs, self._first, self.keys)
@@ -222,28 +224,16 @@ class _Chunk:
         self._captured = CapturedValues()
         if isinstance(self._reducer, Sum | Mean):
             values = list(map(self._reducer.start, keys, values))
-        for value in values:
-            self._captured.add(value)
+        self._captured.extend(values)
         return chain((pair,), pairs)
 
-    def _read_objects(self, pairs: Iterator[Any]) -> None:
-        keys, captured = self.keys, self._captured
-        assert captured is not None
-        values = captured.values
-        start = self._reducer.start if isinstance(self._reducer, Sum | Mean) else None
+    def _read_objects(self, pairs: Iterator[Any]) -> Iterator[Any]:
+        """Append the key of each pair, and yield its value."""
+        keys, start = self.keys, self._reducer.start if isinstance(self._reducer, Sum | Mean) else None
         for pair in pairs:
             key, value = pair if type(pair) is tuple and len(pair) == 2 else _checked_pair(pair)
             keys.append(key)
-            if start is not None:
-                value = start(key, value)
-            for item in value if type(value) is tuple else (value,):  # Inlined `captured.add`, to save two calls.
-                if type(item) not in IMMUTABLE:
-                    captured.add_mutable(value)
-                    if captured.bytes > self._bytes_max:
-                        return
-                    break
-            else:
-                values.append(value)
+            yield value if start is None else start(key, value)
 
     @property
     def step(self) -> int:
@@ -255,7 +245,7 @@ class _Chunk:
     def is_large(self) -> bool:
         """True if the pickles have reached their limit, or if the last pair suggests that more would be too large."""
         if self._captured is not None:
-            return self._captured.bytes > self._bytes_max or is_large((self.keys[-1], self._captured.values[-1]))
+            return self._captured.bytes > self._bytes_max or is_large((self.keys[-1], self._captured.snapshots[-1]))
         return is_large(self.keys[-1] if self.are_counts else (self.keys[-1], self._scalars[-1]))
 
     def values(self) -> Any:
@@ -369,6 +359,7 @@ class GroupBuffer:
         self._bytes, self._bytes_max = 0, bytes_max
         self._groups: dict[Any, list[Any]] = defaultdict(list)
         self._pickler = RowPickler()
+        self._layouts = {**layouts(), set: Layout(set.copy), frozenset: Layout(frozenset)}  # Copied in one step.
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
         self._places: list[tuple[list[Any], int]] = []  # The list and index for each of those values.
 
@@ -457,8 +448,12 @@ class GroupBuffer:
     def _append_copy(self, values: list[Any], value: Any) -> int:
         """Append a snapshot of a value, and return its estimated size. Raises BadValue."""
         kind = type(value)
-        size = _FLAT_BYTES.get(kind, 0)
-        for item in value if size else (value,):
+        if kind is str or kind is bytes:
+            values.append(value)
+            return _OBJECT_BYTES + len(value)
+        snapshot, restore = self._layouts.get(kind, NO_LAYOUT)
+        copy, size = snapshot(value), _FLAT_BYTES.get(kind, _TABLE_BYTES)
+        for item in (*copy, *copy.values()) if kind is dict else copy:
             if type(item) is str or type(item) is bytes:
                 size += _OBJECT_BYTES + len(item)
             elif type(item) in _SMALL:
@@ -468,7 +463,7 @@ class GroupBuffer:
                 self._places.append((values, len(values)))
                 values.append(None)
                 return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])
-        values.append(value.copy() if kind is list or kind is set else value)
+        values.append(restore(copy) if restore else copy)
         return size
 
     def take(self) -> dict[Any, list[Any]]:

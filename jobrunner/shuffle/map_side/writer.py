@@ -8,7 +8,7 @@ pairs and how they are divided among calls to `add`, never on timing or free mem
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +40,7 @@ from jobrunner.shuffle.kernels.columns import (
 from jobrunner.shuffle.kernels.fold import fold_rows, group_starts
 from jobrunner.shuffle.kernels.groups import Groups
 from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
-from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_order, sorted_chunks
+from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_groups, sort_order
 from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
 from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
@@ -221,44 +221,51 @@ class MapOutputWriter:
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
             held, self._held, self._held_bytes = join_rows(self._held), [], 0
-            for order in self._partitions(held):
-                write_partition(file, sorted_chunks(held, order, bytes_max=self._plan.batch_bytes), self._plan)
+            for run in self._partitions(held):
+                write_partition(file, run.chunks(), self._plan)
             file.finish()
         self._spills.append(
             [FileRun(path, *where) for where in zip(file.offsets, file.lengths, file.peaks, strict=True)],
         )
 
-    def _partitions(self, rows: Any) -> Iterator[Any]:
-        """Yield each reducer's row indices, stably sorted by key."""
-        with phase("sort"):
-            order, ends = self._sorted(rows)
-        for start, end in zip([0, *ends], ends, strict=False):
-            yield order[start:end]
-
-    def _sorted(self, rows: Any) -> tuple[Any, list[int]]:
-        """Return the row indices sorted by reducer and key, and the end of each reducer's range."""
-        keys = rows.column("key")
-        order = sort_order(keys)
-        if self._cuts is not None:
-            ends = [*cut_order(keys, order, self._cuts, composite=self._is_composite), len(order)]
-        elif self._reducers == 1 or not len(order):
-            ends = [len(order)] * self._reducers
-        else:
-            reducers = self._reducers_of(rows, order)
-            order = order[np.argsort(reducers, kind="stable")]
-            ends = np.cumsum(np.bincount(reducers, minlength=self._reducers)).tolist()
-        return order, ends
-
-    def _reducers_of(self, rows: Any, order: Any) -> Any:
-        """Return the reducer number for each row of `order`, which sorts the rows by key."""
+    def _partitions(self, rows: Any) -> Iterator[RowsRun]:
+        """Yield each reducer's rows, stably sorted by key."""
         keys = key_prefixes(rows.column("key")) if self._is_composite else rows.column("key")
-        if self._partition_fn is None and not has_repeated_keys(keys):
-            numbers = partition_of(hash_column(keys), self._reducers)[order]
+        is_hashed = self._cuts is None and self._reducers > 1 and len(rows)
+        if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
+            return phased("sort", self._partition_groups(rows, keys))
+        with phase("sort"):
+            order = sort_order(rows.column("key"))
+            ends = [len(order)] * self._reducers
+            if self._cuts is not None:
+                ends[:-1] = cut_order(rows.column("key"), order, self._cuts, composite=self._is_composite)
+            elif is_hashed:
+                by_reducer, ends = self._by_reducer(partition_of(hash_column(keys), self._reducers)[order])
+                order = order[by_reducer]
+        return (RowsRun(rows, order[start:end], self._plan) for start, end in pairwise([0, *ends]))
+
+    def _partition_groups(self, rows: Any, keys: Any) -> Iterator[RowsRun]:
+        """Yield the runs of `_partitions`, choosing the reducer once for each distinct key."""
+        if self._is_composite:
+            order = sort_order(rows.column("key"))
+            sizes = np.diff(group_starts(keys.take(number_column(order))), append=len(order))
         else:
-            starts = group_starts(keys.take(number_column(order)))
-            firsts = KeyColumns(keys, keys_of(rows).originals).take(number_column(order[starts]))
-            numbers = np.repeat(self._partition_keys(firsts), np.diff(starts, append=len(order)))
-        return numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # Enables radix sort.
+            order, sizes = sort_groups(keys)
+        starts = np.cumsum(sizes) - sizes
+        firsts = order[starts]
+        distinct = KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts))
+        by_reducer, ends = self._by_reducer(self._partition_keys(distinct))
+        for groups in np.split(by_reducer, ends[:-1]):
+            counts = sizes[groups]
+            positions = np.repeat(starts[groups] - (np.cumsum(counts) - counts), counts)
+            positions += np.arange(len(positions))
+            key_order = None if self._is_composite else np.repeat(firsts[groups], counts)
+            yield RowsRun(rows, order[positions], self._plan, key_order)
+
+    def _by_reducer(self, numbers: Any) -> tuple[Any, list[int]]:
+        """Return the indices that stably sort reducer numbers, and the end of each reducer's range."""
+        numbers = numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # Enables radix sort.
+        return np.argsort(numbers, kind="stable"), np.cumsum(np.bincount(numbers, minlength=self._reducers)).tolist()
 
     def _partition_keys(self, keys: KeyColumns) -> Any:
         if self._partition_fn is None:
@@ -328,12 +335,11 @@ class MapOutputWriter:
 
     def _final_partitions(self, held: Any) -> Iterator[Iterable[Any]]:
         """Yield the sorted batches of each reducer."""
-        for reducer, order in enumerate(self._partitions(held)):
+        for reducer, last in enumerate(self._partitions(held)):
             if not self._spills:
-                yield sorted_chunks(held, order, bytes_max=self._plan.batch_bytes)
+                yield last.chunks()
                 continue
-            runs: list[Run] = [spill[reducer] for spill in self._spills]
-            runs.append(RowsRun(held, order, self._plan))
+            runs = [*(spill[reducer] for spill in self._spills), last]
             yield phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
 
 

@@ -1,7 +1,9 @@
 """Pair buffers: every read loop captures a pair at the time it is yielded."""
 
+import copy
 from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -12,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.formats.values.object_reuse import RefilledList
-from jobrunner.functions.pickling import _SEPARATOR, RowPickler, load_rows
+from jobrunner.functions.pickling import _SEPARATOR, RowPickler, layouts, load_rows, register_classes
 from jobrunner.shuffle.kernels.columns import values_list
-from jobrunner.shuffle.map_side.buffer import BadPair, PairBuffer, counted_keys, unzip
+from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer, counted_keys, unzip
 from tests.support.shuffle_pipeline import keys
 
 items = st.lists(
@@ -111,3 +113,80 @@ def test_dateutil_zone_is_pickled_by_name() -> None:
     zone = pytest.importorskip("dateutil.tz").gettz("Europe/Berlin")
     row = RowPickler().dump(datetime(2026, 7, 1, tzinfo=zone))
     assert len(row) < 200 and load_rows(row)[0].tzinfo is zone
+
+
+@dataclass
+class Plain:
+    first: Any
+    second: Any = "default"
+
+
+@dataclass(frozen=True)
+class Frozen:
+    first: Any
+    second: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Slotted:
+    first: Any
+    second: Any
+
+
+@dataclass
+class Doubling(Plain):
+    unset: int = field(default=0, init=False)
+
+    def __post_init__(self) -> None:
+        self.second = self.extra = self.second * 2
+
+
+@dataclass
+class Forgetful(Plain):
+    def __getstate__(self) -> dict[str, Any]:
+        return {"first": self.first, "second": "forgotten"}
+
+
+RECORDS = [Plain, Frozen, Slotted, Doubling, Forgetful, Named]
+CONTAINERS = [lambda *items: items, lambda *items: list(items), lambda first, second: {"a": first, 2: second}]
+
+
+@pytest.fixture
+def registered() -> Iterator[None]:
+    register_classes(RECORDS)
+    yield
+    register_classes([])
+
+
+def state_of(value: Any) -> Any:
+    return type(value), value if isinstance(value, set) else repr(value), getattr(value, "__dict__", None)
+
+
+@pytest.mark.usefixtures("registered")
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_flat_and_nested_values_are_captured_like_deep_copies(is_grouped: bool) -> None:
+    assert {Plain, Frozen, Slotted, Named} <= layouts().keys()
+    expected = []
+
+    def pairs() -> Iterator[Any]:
+        for number in range(40):
+            for first in (number, Decimal("1.50"), [number], bytearray(b"x"), np.float32(number)):
+                sets = [{number, "a"}, frozenset([number])]
+                for value in [*(make(first, "b") for make in [*RECORDS, *CONTAINERS]), *sets, [0] * 100, number]:
+                    expected.append(state_of(copy.deepcopy(value)))
+                    yield "key", value
+                    if isinstance(value, list | dict | set):
+                        value.clear()
+                    elif isinstance(value, Plain):
+                        value.first = None
+                    if isinstance(first, list | bytearray):
+                        first.append(0)
+
+    if is_grouped:
+        buffer, source = GroupBuffer(1 << 30), pairs()
+        while buffer.fill(source):
+            pass
+        found = buffer.take()["key"]
+    else:
+        found = [value for _, value in read(pairs())]
+    assert list(map(state_of, found)) == expected
