@@ -1,4 +1,6 @@
-"""A custom format that reads and writes Avro, and a word count that uses it. Needs `pip install fastavro`.
+"""How to write a custom format that splits its files, with Avro as the example. Needs `pip install fastavro`.
+
+To use Avro in a job, you do not need this file: the format "avro" is built in (docs/binary-formats.md).
 
 jobrunner run examples/avro_format.py examples/data/rhymes --output counts
 python -m fastavro counts/part-*
@@ -15,7 +17,7 @@ import jobrunner as jr
 
 
 @dataclass
-class Avro(jr.FileInputFormat, jr.OutputFormat):
+class PairsInAvro(jr.FileInputFormat, jr.OutputFormat):
     """Dicts on input. On output, records with the fields `key` and `value`, of the given Avro types."""
 
     key: object = "string"
@@ -64,4 +66,4 @@ class AvroWriter(jr.RecordWriter):
         self.avro.flush()
 
 
-job = jr.Job(map=str.split, reduce=jr.Count(), output_format=Avro(value="long"))
+job = jr.Job(map=str.split, reduce=jr.Count(), output_format=PairsInAvro(value="long"))

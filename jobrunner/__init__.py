@@ -44,14 +44,18 @@ if TYPE_CHECKING:
         Unknown,
         UnknownJob,
     )
+    from jobrunner.formats.arrow_ipc import Arrow
+    from jobrunner.formats.avro import Avro
     from jobrunner.formats.csv import Csv
     from jobrunner.formats.fixed import Records
     from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
     from jobrunner.formats.jsonl import JsonLines
+    from jobrunner.formats.orc import Orc
     from jobrunner.formats.outputs import OutputFormat, RecordWriter
     from jobrunner.formats.parquet import Parquet
     from jobrunner.formats.sequence import SequenceFile
     from jobrunner.formats.text import Text
+    from jobrunner.formats.warc import Warc
     from jobrunner.formats.whole_files import File, Files
     from jobrunner.functions.context import counter, param, task
     from jobrunner.functions.decorators import batch, whole_split
@@ -62,13 +66,13 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
-    "AsyncClient", "AsyncLock", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count", "Csv",
-    "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Input", "InputFormat", "InputSplit",
-    "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt",
-    "LockLost", "Max", "Mean", "Min", "Output", "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader",
-    "RecordWriter", "Records", "Refused", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK",
-    "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "batch", "count_words", "counter", "open_output", "param",
-    "split_words", "task", "whole_split",
+    "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count",
+    "Csv", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Input", "InputFormat",
+    "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy",
+    "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet",
+    "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "SequenceFile", "SpecError", "Step", "Sum",
+    "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "batch", "count_words",
+    "counter", "open_output", "param", "split_words", "task", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -88,16 +92,20 @@ _HOMES = {
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Sum", "TopK",
     ),
     "jobrunner.functions.total_order": ("TotalOrder",),
+    "jobrunner.formats.arrow_ipc": ("Arrow",),
+    "jobrunner.formats.avro": ("Avro",),
     "jobrunner.formats.csv": ("Csv",),
     "jobrunner.formats.fixed": ("Records",),
     "jobrunner.formats.inputs": (
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),
     "jobrunner.formats.jsonl": ("JsonLines",),
+    "jobrunner.formats.orc": ("Orc",),
     "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter"),
     "jobrunner.formats.parquet": ("Parquet",),
     "jobrunner.formats.sequence": ("SequenceFile",),
     "jobrunner.formats.text": ("Text",),
+    "jobrunner.formats.warc": ("Warc",),
     "jobrunner.formats.whole_files": ("File", "Files"),
     "jobrunner.functions.context": ("counter", "param", "task"),
     "jobrunner.words": ("count_words", "split_words"),

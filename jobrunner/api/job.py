@@ -23,9 +23,10 @@ class Job(JobDefinition):
 
     map, reduce, combine, partition, sort_values: See Step.
     name:          Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
-    input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl" or "parquet", each record as a
-                   dict; with "files", each file as a File. See also Text, Csv, JsonLines, Parquet and SequenceFile.
-                   For other data, subclass FileInputFormat or InputFormat.
+    input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl", "parquet", "avro", "orc",
+                   "arrow" or "warc", each record as a dict; with "files", each file as a File. See also Text, Csv,
+                   JsonLines, Parquet, Avro, Orc, Arrow, Warc and SequenceFile. For other data, subclass
+                   FileInputFormat or InputFormat.
     output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", or an instance of
                    a subclass of OutputFormat.
     steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the

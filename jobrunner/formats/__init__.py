@@ -3,8 +3,11 @@
 inputs, outputs       the public interfaces, and the code that calls them
 registry              formats by name, and their descriptions in plans and manifests
 text, csv, jsonl      line-based formats, built on `lines` and `encoding`
-parquet, arrow_ipc    table formats, built on `tables`
+parquet, arrow_ipc    table formats, read with `columnar` and written with `tables`
+avro, orc             formats of the Hadoop ecosystem, with `orc_footer` and Java's `calendars`
+warc                  web archives, with `http_bodies`
 fixed, sequence       other binary formats
+markers               the search for a split boundary in a binary file
 bad_records           tracking of skipped records
 lazy                  pyarrow and numpy, imported on first use
 values/               conversion between Python values and Arrow columns

@@ -1,25 +1,58 @@
-"""Arrow IPC files, as output."""
+"""Arrow IPC: dicts or record batches on input, and the columns `key` and `value` on output.
+
+The file format, which is also Feather version 2, has an index of its record batches. pyarrow does not report their
+offsets, so batch i of n belongs to the byte range that contains the fraction i / n of the file. A stream has no index,
+and is read whole.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Literal
 
 import msgspec
 
+from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
+from jobrunner.formats.encoding import HEAD_BYTES, require_magic
+from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import (
     OutputFormat,
     RecordWriter,
     StoredPart,
+    refuse_input_options,
 )
 from jobrunner.formats.tables import TableWriter, read_pairs
+from jobrunner.spec.plan_values import InputFile
+
+_FILE_MAGIC, _STREAM_MAGIC = b"ARROW1", b"\xff\xff\xff\xff"
+_END_OF_STREAM = _STREAM_MAGIC + bytes(4)
 
 
-class Arrow(msgspec.Struct, OutputFormat, frozen=True):
-    """Output only: an Arrow IPC file with the columns `key` and `value`."""
+class Arrow(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True, kw_only=True):
+    """Arrow IPC files, also known as Feather. On input, they are split at record batches, and streams are read too.
+
+    `columns` and `nanoseconds` are for input, as in `Parquet`.
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".arrow"
+    head_bytes = HEAD_BYTES
+    description = "Arrow IPC files and streams"
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, (_FILE_MAGIC, _STREAM_MAGIC), what="an Arrow file")
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return not head.startswith(_STREAM_MAGIC)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return ArrowReader(stream, byte_range, self)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return ArrowWriter(stream, schema)
@@ -37,6 +70,41 @@ class Arrow(msgspec.Struct, OutputFormat, frozen=True):
 class ArrowWriter(TableWriter):
     def _new_writer(self, schema: pa.Schema) -> Any:
         return pa.ipc.new_file(self._file, schema)
+
+
+class ArrowReader(ColumnarReader):
+    """A reader of lists of dicts or record batches. `position` is an estimate of the current batch's offset."""
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        is_file = self._stream.read(len(_FILE_MAGIC)) == _FILE_MAGIC
+        if not is_file:
+            if self._range.start:
+                return
+            self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
+            if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
+                raise self._invalid("the stream is truncated, or its writer was not closed")
+        names = self._open(is_file, None).schema.names
+        columns = self._options.select(self.file, names)
+        source = self._open(is_file, [at for at, name in enumerate(names) if name in (columns or ())])
+        for batch in self._file_batches(source) if is_file else source:
+            batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.
+            batch = batch if columns is None else batch.select(columns)
+            yield from (batch.slice(start, rows) for start in range(0, len(batch), rows))
+        if not is_file and self._stream.read(1):
+            raise self._invalid("more data follows the end of the stream")
+
+    def _open(self, is_file: bool, fields: list[int] | None) -> Any:
+        """Return pyarrow's reader for the columns with these indices, or for all if there are none."""
+        self._stream.seek(0)
+        options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields or None)
+        return (pa.ipc.open_file if is_file else pa.ipc.open_stream)(self._stream, options=options)
+
+    def _file_batches(self, source: Any) -> Iterator[pa.RecordBatch]:
+        for number in range(source.num_record_batches):
+            offset = self.file.bytes * number // source.num_record_batches
+            if self._range.start <= offset < self._range.end:
+                self._offset = offset
+                yield source.get_batch(number)
 
 
 def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:

@@ -50,8 +50,10 @@ _FOREIGN = (  # Magic numbers of binary formats.
     (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", UNPACK),
     (b"SEQ\x06", "a Hadoop SequenceFile", 'input_format = "sequence" reads it'),
     (b"PAR1\x15", "a Parquet file", 'input_format = "parquet" reads it'),
-    (b"ARROW1\x00\x00", "an Arrow file", "convert it to Parquet"),
-    (b"Obj\x01", "an Avro file", "read it with a custom format, as in examples/avro_format.py"),
+    (b"ARROW1\x00\x00", "an Arrow file", 'input_format = "arrow" reads it'),
+    (b"\xff\xff\xff\xff", "an Arrow stream", 'input_format = "arrow" reads it'),
+    (b"FEA1\x00", "a Feather file of version 1", "write it again as version 2"),
+    (b"Obj\x01", "an Avro file", 'input_format = "avro" reads it'),
     (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_WHOLE}"),
     (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_WHOLE}"),
     (b"\x89PNG\r\n\x1a\n", "an image", _WHOLE),
@@ -59,7 +61,8 @@ _FOREIGN = (  # Magic numbers of binary formats.
     (b"\x7fELF", "a program", _WHOLE),
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
-_NUL_HEADED = ((b"ORC", "an ORC file", "convert it to Parquet"), (b"%PDF-", "a PDF", _WHOLE))
+_WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
+_NUL_HEADED = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _WHOLE))
 
 
 class Content(msgspec.Struct, frozen=True):
@@ -79,7 +82,7 @@ _PLAIN = Content()
 
 def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
     """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
-    if not encoding and _TEXT.fullmatch(head) and not compression_of(url) and not head.startswith(b"BZh"):
+    if not encoding and _TEXT.fullmatch(head) and not compression_of(url) and not head.startswith((b"BZh", b"WARC")):
         return _PLAIN
     codec = detect_compression(head, url)
     return Content(codec) if codec else recognise_text(head, encoding=encoding)
@@ -95,6 +98,8 @@ def recognise_text(head: bytes, *, encoding: str = "") -> Content:
     for mark, name in _MARKS:
         if head.startswith(mark):
             return Content(mark=len(mark), encoding=name)
+    if not encoding and _WARC.match(head):
+        return Content(foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines')
     if not encoding and b"\x00" in head:
         for magic, what, help in _NUL_HEADED:
             if head.startswith(magic):
@@ -113,6 +118,25 @@ def detect_compression(head: bytes, url: str) -> str:
         return "bz2"
     named = compression_of(url)
     return "lz4_hadoop" if named == "lz4" else named
+
+
+def decompress_head(head: bytes, url: str) -> bytes:
+    """Return the first bytes of a file's content, or b"" if they are unknown because the codec is not gzip."""
+    codec = detect_compression(head, url)
+    if codec != "gzip":
+        return b"" if codec else head
+    try:
+        return zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(head, HEAD_BYTES)
+    except zlib.error:  # The reader reports it.
+        return b""
+
+
+def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -> None:
+    """Raise ValueError unless a file starts with a magic number. The message names the file's format if it is known."""
+    if not head.startswith(magic):
+        other = recognise_text(decompress_head(head, "")).foreign
+        is_packed = detect_compression(head, "") and (not other or other.startswith(what))
+        raise ValueError("compressed: unpack it" if is_packed else other or f"not {what}")
 
 
 def _guess_utf16(head: bytes) -> str:

@@ -22,7 +22,17 @@ from typing import Any, BinaryIO, ClassVar, cast
 import msgspec
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, UNPACK, TextFile, check_encoding, open_text, recognise
+from jobrunner.formats.encoding import (
+    ENDLESS,
+    HEAD_BYTES,
+    UNPACK,
+    TextFile,
+    check_encoding,
+    decompress_head,
+    open_text,
+    recognise,
+    recognise_text,
+)
 from jobrunner.formats.inputs import (
     BadRecord,
     ByteRange,
@@ -66,7 +76,7 @@ class LineFormat(FileInputFormat):
         return self.allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
 
     def validate(self, file: InputFile, head: bytes) -> None:
-        if foreign := recognise(head, file.url, encoding=self.encoding).foreign:
+        if foreign := recognise_text(decompress_head(head, file.url), encoding=self.encoding).foreign:
             raise ValueError(foreign)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:

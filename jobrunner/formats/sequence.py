@@ -17,12 +17,14 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.errors import BadInput
+from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import (
     ByteRange,
     RecordReader,
     SeekingFormat,
 )
 from jobrunner.formats.lazy import arrow, compression, pa
+from jobrunner.formats.markers import find_marker
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.urls import shown_url
@@ -31,7 +33,6 @@ MAGIC = b"SEQ\x06"
 _INT = struct.Struct(">i")
 _ESCAPE = b"\xff\xff\xff\xff"
 _MARK_BYTES = 16
-_BUFFER_BYTES = 1 << 20
 _RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
 _CODECS = {
     "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
@@ -49,6 +50,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, frozen=True):
         return SequenceReader(stream, byte_range)
 
     def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, MAGIC[:3], what="a SequenceFile")
         try:
             header = read_header(io.BytesIO(head))
         except (EOFError, ValueError, struct.error) as error:
@@ -116,22 +118,11 @@ class SequenceReader(RecordReader):
 
     def _find_segment(self, file: BinaryIO, header: SequenceHeader) -> bool:
         """Seek to the first segment that starts in the byte range. Return False if there is none."""
-        wanted, at, end = _ESCAPE + header.mark, max(self._range.start, header.end), self._range.end
-        file.seek(at)
-        held = b""
-        while at - len(held) < end:
-            block = file.read(_BUFFER_BYTES)
-            if not block:
-                return False
-            held += block
-            at += len(block)
-            index = held.find(wanted)
-            if index >= 0:
-                self._segment = at - len(held) + index
-                file.seek(self._segment)
-                return self._segment < end
-            held = held[1 - len(wanted) :]
-        return False
+        start = max(self._range.start, header.end)
+        segment = find_marker(file, _ESCAPE + header.mark, start=start, end=self._range.end)
+        if segment is not None:
+            self._segment = file.seek(segment)
+        return segment is not None
 
     def _reader(self, name: str) -> Callable[[bytes], Any]:
         if name not in WRITABLES:

@@ -26,14 +26,14 @@ from jobrunner.storage.filesystem import read_exactly
 from jobrunner.storage.urls import compression_of, shown_url
 
 _igzip: Any
+_zlib: Any
 try:
     from isal import igzip as _igzip  # Several times faster than gzip.
-    from isal import isal_zlib as _isal
-
-    _DAMAGED: Any = (EOFError, ValueError, lzma.LZMAError, zlib.error, _isal.error)
+    from isal import isal_zlib as _zlib
 except ImportError:  # No wheel is available for this platform.
-    _igzip, _DAMAGED = gzip, (EOFError, ValueError, lzma.LZMAError, zlib.error)
+    _igzip, _zlib = gzip, zlib
 
+DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
 MEMBER_BYTES = 1 << 20
 _READ_ALL_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
 _LENGTH = struct.Struct(">I")
@@ -45,8 +45,8 @@ _OPEN: dict[str, Callable[[BinaryIO], Any]] = {
     "xz": lambda file: _PaddedStreams(file, lzma.LZMADecompressor),
     "zstd": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "zstd"),
     "lz4": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "lz4"),
-    "lz4_hadoop": lambda file: _HadoopBlocks(file, _decompress_lz4),
-    "snappy": lambda file: _HadoopBlocks(file, _decompress_snappy),
+    "lz4_hadoop": lambda file: _HadoopBlocks(file, decompress_lz4),
+    "snappy": lambda file: _HadoopBlocks(file, decompress_snappy),
     "deflate": lambda file: _ZlibStreams(file),  # noqa: PLW0108 - defined below
 }
 
@@ -74,11 +74,16 @@ class DecompressedFile:
     def _call(self, action: Callable[[], Any]) -> Any:
         try:
             return action()
-        except (*_DAMAGED, OSError) as error:
+        except (*DAMAGED, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # A real I/O error. For corrupt data, libraries raise OSError without an errno.
             text = f"{shown_url(self._url)}: cannot decompress, the file is corrupt or truncated: {error}"
             raise BadCompression(text, url=self._url) from error
+
+
+def gzip_decompressor() -> Any:
+    """Return an object like `zlib.decompressobj()` for one gzip member."""
+    return _zlib.decompressobj(16 + zlib.MAX_WBITS)
 
 
 class _PaddedStreams:
@@ -226,7 +231,7 @@ class _ZlibStreams:
                 return text
 
 
-def _decompress_snappy(data: bytes, size_max: int) -> bytes:
+def decompress_snappy(data: bytes, size_max: int) -> bytes:
     """Decompress a raw Snappy chunk. Raises ValueError, OSError."""
     size = shift = 0
     for byte in data[:5]:  # The uncompressed size, as a little-endian varint.
@@ -240,7 +245,7 @@ def _decompress_snappy(data: bytes, size_max: int) -> bytes:
     return text
 
 
-def _decompress_lz4(data: bytes, size_max: int) -> bytes:
+def decompress_lz4(data: bytes, size_max: int) -> bytes:
     """Decompress a raw LZ4 block. Raises ValueError."""
     import lz4.block  # Arrow's codec does not report the decompressed size.
 

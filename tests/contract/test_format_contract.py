@@ -38,7 +38,8 @@ SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-Snappy
 
 
 def test_every_built_in_format_is_checked() -> None:
-    assert {*OUTPUTS, "sequence", "files"} == set(BUILT_IN)
+    """test_avro.py, test_orc.py and test_warc.py check their formats, on the files of other programs."""
+    assert {*OUTPUTS, "sequence", "files", "avro", "orc", "warc"} == set(BUILT_IN)
 
 
 def test_files_as_records(tmp_path: Path) -> None:
@@ -82,7 +83,7 @@ def test_split_compressed_file(tmp_path: Path, name: str, compress: Any, encodin
 def test_avro_example(pairs: list[tuple[str, int]], block_bytes: int) -> None:
     """The second case has blocks whose record count takes two bytes."""
     pytest.importorskip("fastavro")
-    avro = runpy.run_path(str(ROOT / "examples/avro_format.py"))["Avro"](value="long", block_bytes=block_bytes)
+    avro = runpy.run_path(str(ROOT / "examples/avro_format.py"))["PairsInAvro"](value="long", block_bytes=block_bytes)
     check_output_format(avro, pairs, expected=[{"key": key, "value": value} for key, value in pairs])
 
 

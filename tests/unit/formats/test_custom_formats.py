@@ -296,7 +296,7 @@ def test_built_in_writer_needs_no_garbage_collection(name: str, monkeypatch: pyt
         ({"input_format": jr.FileInputFormat()}, r"does not implement read\(\)"),
         ({"input_format": jr.InputFormat()}, r"does not implement splits\(\)"),
         ({"input_format": "records"}, r"Records\(\.\.\.\) with its options"),
-        ({"input_format": "arrow"}, "allowed: text, csv"),
+        ({"input_format": "lines"}, "allowed: text, csv"),
         ({"output_format": Reads(None)}, "an instance of OutputFormat"),
         ({"output_format": type("Odd", (Writes,), {"extension": "/x"})(None)}, "extension '/x'"),
     ],

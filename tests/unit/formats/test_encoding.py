@@ -143,7 +143,12 @@ def test_compression_is_detected_without_extension(tmp_path: Path, compress: Any
         (b"PK\x03\x04rest", "a ZIP archive"),
         (b"PAR1\x15\x04", 'a Parquet file: input_format = "parquet" reads it'),
         (b"SEQ\x06\x19org", 'a Hadoop SequenceFile: input_format = "sequence" reads it'),
-        (b"ORC\x00\x00", "an ORC file"),
+        (b"ORC\x00\x00", 'an ORC file: input_format = "orc" reads it'),
+        (b"Obj\x01\x04", 'an Avro file: input_format = "avro" reads it'),
+        (b"ARROW1\x00\x00", 'an Arrow file: input_format = "arrow" reads it'),
+        (b"\xff\xff\xff\xff\x70\x00", 'an Arrow stream: input_format = "arrow" reads it'),
+        (b"WARC/1.0\r\nWARC-Type: warcinfo\r\n", 'a WARC file: input_format = "warc" reads it'),
+        (gzip.compress(b"WARC/1.1\r\nWARC-Type: warcinfo\r\n", mtime=0), "a WARC file"),
         ("plain text".encode("utf-16-le"), "UTF-16-LE without a byte order mark: input.encoding = utf-16-le reads it"),
         (b"name".ljust(257, b"\x00") + b"ustar\x00", "a tar archive"),
     ],
@@ -165,7 +170,7 @@ def test_binary_input_is_rejected_before_job_starts(tmp_path: Path, head: bytes,
     assert f"found {what}" in str(caught.value)
 
 
-@pytest.mark.parametrize("text", ["ORCHARD\n", "PARis\n", "BZhou\n", "%PDF-like\n", "SEQ\n", "x^2 = 4\n"])
+@pytest.mark.parametrize("text", ["ORCHARD\n", "PARis\n", "BZhou\n", "%PDF-like\n", "SEQ\n", "WARC/x\n", "x^2 = 4\n"])
 def test_text_resembling_magic_number_is_read_as_text(tmp_path: Path, text: str) -> None:
     """Users cannot override a false detection."""
     (tmp_path / "x").write_text(text)

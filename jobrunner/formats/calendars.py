@@ -1,0 +1,25 @@
+"""Dates and times that were written with Java's legacy classes, as by Hive and Spark.
+
+Those classes use the Julian calendar before 15 October 1582, while Python and Arrow extend the Gregorian calendar
+backwards. The same day number is then a different date: 0001-01-01 would be read as 0000-12-30. They also ignore the
+offsets that time zones had before 1900. Based on Spark's RebaseDateTime.
+"""
+
+from typing import Any
+
+DAY_US = 86_400_000_000
+ZONE_RULES_START_US = -25_566 * DAY_US  # 1900-01-02, so that it is after Java's first rule in every zone.
+UTC_NAMES = frozenset({"UTC", "GMT", "UCT", "Etc/UTC", "Etc/GMT", "Etc/UCT", "Universal", "Zulu", "Z"})
+
+_GREGORIAN_START = -141_427  # 1582-10-15, in days since 1970.
+_JULIAN_MARCH_0 = -719_470  # 0000-03-01 in the Julian calendar. Years that start in March end with the leap day.
+
+
+def from_julian(ticks: Any, *, per_day: int = 1) -> Any:
+    """Return the time since 1970 that has the same date in the Gregorian calendar as `ticks` has in Java's.
+
+    `ticks` is an int or an int64 numpy array. A leap day that only the Julian calendar has becomes 1 March.
+    """
+    days = ticks // per_day
+    year = (4 * (days - _JULIAN_MARCH_0) + 3) // 1_461
+    return ticks + (days < _GREGORIAN_START) * (2 - year // 100 + year // 400) * per_day

@@ -1,0 +1,105 @@
+"""The common part of the input formats that have named, typed columns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, BinaryIO, ClassVar
+
+from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.inputs import ByteRange, NoRows, RecordReader, SeekingFormat, rows_of
+from jobrunner.formats.lazy import arrow, pa
+from jobrunner.ids import RecordPosition
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.urls import shown_url
+
+BATCH_ROWS = 1 << 17
+_LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
+
+
+class ColumnFormat(SeekingFormat):
+    """Base class of the built-in formats that are structs with the fields `columns` and `nanoseconds`."""
+
+    __slots__ = ()
+    has_large_blocks: ClassVar[bool] = True
+    columns: tuple[str, ...]
+    nanoseconds: str
+
+    def __post_init__(self) -> None:
+        name = type(self).__name__
+        if self.nanoseconds not in ("fail", "drop"):
+            raise SpecError(f"{name}: found nanoseconds {self.nanoseconds!r}, allowed: fail or drop")
+        if not isinstance(self.columns, tuple | list) or not all(isinstance(column, str) for column in self.columns):
+            raise SpecError(f"{name}: found columns {self.columns!r}, allowed: a list of names")
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {name: "string" for name in file_columns(file) if not self.columns or name in self.columns}
+
+    def select(self, file: InputFile, names: Sequence[str]) -> list[str] | None:
+        """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column."""
+        if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
+            message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
+            raise BadInput(message, url=file.url, offset=0)
+        return [name for name in self.columns if name in names] if self.columns else None
+
+    def time_help(self) -> str:
+        """Return the advice for a time that Python cannot represent."""
+        name = type(self).__name__
+        return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
+
+
+class ColumnarReader(RecordReader):
+    """Base class for readers of record batches, which become dicts for functions that are not marked `@batch`.
+
+    A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading.
+    """
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat) -> None:
+        self.file, self.url = byte_range.file, byte_range.file.url
+        self._stream, self._range, self._options = stream, byte_range, options
+        self._drops = options.nanoseconds == "drop"
+        self._offset = byte_range.start
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return map(self._rows, self._batches(_LIST_ROWS))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches. Raises InputChanged, BadInput, OSError."""
+        return self._batches(BATCH_ROWS)
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(self.url, self._offset)
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        """Yield the record batches of the byte range, with at most `rows` rows each."""
+        raise NotImplementedError
+
+    def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
+        try:
+            yield from map(self._dropped, filter(len, self._read(rows)))
+        except (pa.ArrowException, OSError) as error:
+            if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno is not None):
+                raise  # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.
+            raise self._invalid(error) from error
+
+    def _rows(self, batch: pa.RecordBatch) -> list[Any]:
+        try:
+            return rows_of(batch)
+        except NoRows as error:
+            name = type(self._options).__name__
+            choices = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
+            help = choices if error.fields["is_duplicate"] else self._options.time_help()
+            raise self._bad(f"{error}; {help}") from error
+
+    def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """Truncate times to microseconds if `nanoseconds="drop"` is set."""
+        if not (self._drops and batch.num_columns):
+            return batch
+        columns = [column.cast(arrow.in_microseconds(column.type), safe=False) for column in batch.columns]
+        return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
+
+    def _invalid(self, why: object) -> BadInput:
+        return self._bad(f"invalid {type(self._options).__name__} data at byte {self._offset}: {why}")
+
+    def _bad(self, why: str) -> BadInput:
+        return BadInput(f"{shown_url(self.url)}: {why}", url=self.url, offset=self._offset)
