@@ -11,13 +11,16 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Protocol, TypeVar
 
 import msgspec
 
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.event_loop import new_event_loop
 from jobrunner.spec.settings import LimitsSection
+
+if TYPE_CHECKING:
+    from jobrunner.rpc.transfer import BlobId
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +37,7 @@ class Calls(Protocol):
 
     async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any: ...
     async def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes: ...
+    async def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None: ...
     async def close(self) -> None: ...
 
 
@@ -71,6 +75,14 @@ class ClusterConnection:
     def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
         """Return the file that a master serves at `path`. Raises Unavailable, Refused or Denied."""
         return self.run(self._fetch(path, bytes_max, timeout_s))
+
+    def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None:
+        """Store a large blob on a majority of the masters. Raises Unavailable, Refused or Denied."""
+
+        async def upload() -> None:
+            await (await self._connected()).upload_blob(blob, file, size)
+
+        self.run(upload())
 
     def close(self) -> None:
         """Cancel pending calls, close the connections and stop the thread. Idempotent."""

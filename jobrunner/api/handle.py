@@ -320,7 +320,7 @@ def ran_user_code(status: JobStatus, attempt: str) -> bool:
 
 def _record_at(position: RecordPosition) -> str:
     """Format the record at `position` for an error message, as "'a,b' of ". Return "" unless it is printable text."""
-    if position.offset < 0 or compression_of(position.url):
+    if position.offset < 0 or compression_of(position.url) or position.url.startswith("<"):
         return ""
     try:
         with open_input(position.url) as file:

@@ -26,6 +26,7 @@ from jobrunner.formats.inputs import FileInputFormat, InputFormat, InputSplit, R
 from jobrunner.formats.lines import LineFormat
 from jobrunner.formats.registry import is_built_in
 from jobrunner.spec.plan_values import UNSIZED, InputFile
+from jobrunner.storage.blobs import Spools
 from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_exactly, stat_input
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
 from jobrunner.storage.urls import is_local, shown_url
@@ -79,15 +80,31 @@ def split_compressed(
     return tuple(result)
 
 
-def list_splits(format: InputFormat, urls: Sequence[str], source: int, context: ReadContext) -> list[InputFile]:
-    """Return the splits of an input that does not consist of files, as the plan stores them. Raises SpecError."""
+def list_splits(
+    format: InputFormat, urls: Sequence[str], source: int, context: ReadContext, spools: Spools, *, bytes_max: int
+) -> list[InputFile]:
+    """Return the splits of an input that does not consist of files, as the plan stores them. Raises SpecError.
+
+    The plan holds up to `bytes_max` of their data. The rest is streamed to a large blob.
+    """
+    files: list[InputFile] = []
+    spool, offsets = None, dict[int, range]()
     with _errors_of(format):
-        splits = list(format.splits(urls, context))
-    for split in splits:
-        if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
-            found = f"{type(format).__name__}.splits() returned {split!r:.200}"
-            raise SpecError(f"input_format: {found}, allowed: InputSplit(name: str, data: bytes)")
-    return [InputFile(shown_url(split.name), UNSIZED, -1, source=source, split=split.data) for split in splits]
+        for split in format.splits(urls, context):
+            if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
+                found = f"{type(format).__name__}.splits() returned {split!r:.200}"
+                raise SpecError(f"input_format: {found}, allowed: InputSplit(name: str, data: bytes)")
+            bytes_max -= len(split.data)
+            if bytes_max < 0:
+                spool = spool or spools.create(f"<input {source + 1}>")
+                offsets[len(files)] = spool.append([split.data])
+            data = b"" if spool else split.data
+            files.append(InputFile(shown_url(split.name), UNSIZED, -1, source=source, split=data))
+    if spool is not None:
+        spool.finish()
+        for number, stored in offsets.items():
+            files[number] = replace(files[number], split=spool.reference(stored), is_stored=True)
+    return files
 
 
 @contextlib.contextmanager

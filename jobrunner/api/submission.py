@@ -12,6 +12,7 @@ startup.
 import contextlib
 import dataclasses
 import getpass
+import io
 import logging
 import os
 import secrets
@@ -28,6 +29,7 @@ from jobrunner.api.cluster_connection import ClusterConnection
 from jobrunner.api.definition import Input, JobDefinition, read_resource_request
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.map_tasks import final_tasks, wanted_tasks
+from jobrunner.api.pipes import pipe_name, store_pipe
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job, step_codes
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
@@ -56,6 +58,7 @@ from jobrunner.run_options import SubmitOptions, check_utf8, parse_urls, resolve
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
 from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.storage.blobs import Spools, open_blob
 from jobrunner.storage.urls import canonical_url, shown_url
 from jobrunner.system import machine_bytes
 
@@ -72,7 +75,6 @@ _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_byt
 _SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
 _CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
 _TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
-_PLAN_BYTES_PER_FILE = 48  # An estimate, because the plan is built after the code bundle.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
 _SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
@@ -146,23 +148,25 @@ def prepare(
     mappers = request.options["mappers"]
     settings = _without_file_limit(settings) if mappers else settings
     wanted = wanted_tasks(job, mappers, lambda: min(slots(), request.options["slots_max"] or sys.maxsize))
-    listing = _list_input(spec, settings, wanted)
+    spools = Spools(settings.limits.job_data_bytes_max)
+    listing = _list_input(spec, settings, wanted, spools)
     spec = msgspec.structs.replace(spec, map_tasks=final_tasks(job, wanted, listing.files, mappers, settings.input))
     settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
     listing = _split_compressed(job, spec, listing, settings, slots)
     listing, unsplittable = _check_sources(job, spec, listing, settings)
 
-    return _plan(job, request, spec, output, listing, unsplittable, settings, slots=slots, one_host=one_host)
+    return _plan(job, request, spec, output, listing, unsplittable, settings, spools, slots=slots, one_host=one_host)
 
 
 def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
-    """Upload the blobs (plan and code) that the masters lack, and submit the job.
+    """Upload the blobs (plan, code and data) that the masters lack, and submit the job.
 
     Raises Refused if the masters reject the job, and Unknown, with the job id in its `job` field, if the outcome is
     indeterminate.
     """
     failpoint("client.submit.before")
     message = SubmitWithBlobs(built.submit, _small_blobs(built, cluster.settings))
+    _upload_large(cluster, built)
     _upload_missing(cluster, built, message)
     try:
         with _sentinel(built.plan):
@@ -273,17 +277,22 @@ def _function_name(function: object) -> str:
 # --- 2. list the input ------------------------------------------------------------------------------------------------
 
 
-def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]) -> "Listing":
+def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int], spools: Spools) -> "Listing":
     from jobrunner.api.input_check import check_directories, list_splits
+    from jobrunner.planner.build import logged_bytes_max
     from jobrunner.storage.listing import list_sources
 
     by_name = {index for index, source in enumerate(spec.sources) if source.format.one_record_per_file}
-    listing = list_sources(_file_urls(spec), keeping_links=by_name)
+    sources = _file_urls(spec)
+    if pipes := [url for urls in sources for url in urls if pipe_name(url)]:
+        list_sources([[url for url in urls if url not in pipes] for urls in sources])  # Fail before consuming a pipe.
+    listing = list_sources(sources, keeping_links=by_name, stored={url: store_pipe(url, spools) for url in pipes})
     listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
     files = list(listing.files)
     for index, source in enumerate(spec.sources):
         if not isinstance(source.format, FileInputFormat):
-            files += list_splits(source.format, source.urls, index, _read_context(settings, wanted_tasks[index]))
+            context, bytes_max = _read_context(settings, wanted_tasks[index]), logged_bytes_max(settings.limits)
+            files += list_splits(source.format, source.urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
 
@@ -392,6 +401,7 @@ def _plan(
     listing: "Listing",
     unsplittable: frozenset[int],
     settings: Settings,
+    spools: Spools,
     *,
     slots: Callable[[], int],
     one_host: bool,
@@ -405,7 +415,7 @@ def _plan(
         settings = msgspec.structs.replace(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
         )
-    code = pack_job(job, bytes_max=settings.limits.job_bytes_max, plan_bytes=_PLAN_BYTES_PER_FILE * len(listing.files))
+    code = pack_job(job, spools, bytes_max=settings.limits.job_bytes_max)
     if spec.has_reduce and request.options["reducers"] is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = any(stage.has_builtin_reducer for stage in spec.stages)
@@ -428,6 +438,7 @@ def _plan(
         shown_sources=_shown_sources(spec),
         brings_files=bool(job.files or job.archives or job.requirements or job.keeps_processes),
         seeds=draw_seeds(),
+        spools=spools,
     )
     if 2 * (tasks := len(built.plan.splits)) <= (mappers := request.options["mappers"] or 0):
         logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, tasks)
@@ -480,7 +491,7 @@ def _user() -> str:
 def _shown_sources(spec: "JobSpec") -> tuple[str, ...]:
     """Return the first input URLs for `status`. Paths are made absolute, since they are viewed from elsewhere."""
     urls = (
-        canonical_url(url) if isinstance(source.format, FileInputFormat) else url
+        pipe_name(url) or canonical_url(url) if isinstance(source.format, FileInputFormat) else url
         for source in spec.sources
         for url in source.urls
     )
@@ -513,14 +524,23 @@ def _with_sharing(built: "BuiltJob", options: SubmitOptions, resources: Resource
 
 def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
     bytes_max = settings.limits.chunk_bytes // _SMALL_BLOB_SHARE
-    return {name: data for name, data in built.blobs.items() if len(data) <= bytes_max}
+    return {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= bytes_max}
+
+
+def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
+    """Store the blobs that bypass the log on a majority of the masters."""
+    for large in built.submit.large_blobs:
+        from jobrunner.rpc.transfer import BlobId  # Imports aiohttp, which is slow.
+
+        with io.BytesIO(built.blobs[large.hash]) if large.hash in built.blobs else open_blob(large.hash) as file:
+            cluster.connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
 
 
 def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
     """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
     chunk_bytes = cluster.settings.limits.chunk_bytes
-    large = [name for name in built.blobs if name not in message.blobs]
-    missing = cluster.connection.call(HaveBlobs(large), BlobsHeld).missing if large else []
+    others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
+    missing = cluster.connection.call(HaveBlobs(others), BlobsHeld).missing if others else []
     for name in missing:
         data = built.blobs[name]
         for offset in range(0, len(data), chunk_bytes):

@@ -4,7 +4,7 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
@@ -131,6 +131,12 @@ _READ_S = 5.0  # Response timeout.
 
 def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
     """Fetch `path` from the master or worker at `address`. Raises OSError if the request fails."""
+    with open_at_daemon(located, address, path) as response:
+        return response.read()
+
+
+def open_at_daemon(located: ClusterAddress, address: str, path: str) -> BinaryIO:
+    """Like `from_daemon`, but return the body as a stream."""
     import urllib.request  # Slow to import, and most commands do not need it.
 
     if not address:
@@ -144,6 +150,5 @@ def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
     if located.certificates:
         handlers.append(urllib.request.HTTPSHandler(context=client_context(located.certificates)))
     opener = urllib.request.build_opener(*handlers)
-    with opener.open(request, timeout=_READ_S) as response:
-        body: bytes = response.read()
-    return body
+    response: BinaryIO = opener.open(request, timeout=_READ_S)
+    return response

@@ -82,7 +82,9 @@ def _job_positionals(
     ],
     inputs: Annotated[
         list[str] | None,
-        typer.Argument(metavar="INPUT", help="Input files, directories, quoted globs or URLs.", show_default=False),
+        typer.Argument(
+            metavar="INPUT", help="Files, directories, quoted globs, URLs, or - for stdin.", show_default=False
+        ),
     ] = None,
 ) -> None:
     """The positional arguments of `run` and `submit`."""

@@ -1,5 +1,7 @@
 """The `replay` command, which reruns one attempt in this process for debugging."""
 
+import hashlib
+import shutil
 import sys
 import tempfile
 import time
@@ -9,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from jobrunner.cli.connect import ClusterOptions, find_path, from_daemon, locate, open_client
+from jobrunner.cli.connect import ClusterOptions, find_path, from_daemon, locate, open_at_daemon, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
@@ -87,6 +89,7 @@ def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
 
 def _find_plan_and_code(where: ClusterOptions, attempt: AttemptId, scratch: Path) -> tuple[str, str]:
     """Return paths to the job's plan and code, from the cluster directory or a worker where the job failed."""
+    from jobrunner.planner.plan import decode_plan
     from jobrunner.worker.logs import REPLAY_FILES, replay_file
 
     located = locate(where)
@@ -101,6 +104,13 @@ def _find_plan_and_code(where: ClusterOptions, attempt: AttemptId, scratch: Path
         try:
             for name in REPLAY_FILES:
                 (scratch / name).write_bytes(from_daemon(located, worker, f"/jobs/{attempt.job}/{name}"))
+            for blob in decode_plan((scratch / "plan").read_bytes()).large_blobs.values():
+                source = open_at_daemon(located, worker, f"/jobs/{attempt.job}/{blob}")
+                with source, open(scratch / blob, "w+b") as file:
+                    shutil.copyfileobj(source, file)
+                    file.seek(0)
+                    if hashlib.file_digest(file, "sha256").hexdigest() != blob:
+                        raise OSError(f"blob {blob} is damaged")
         except OSError:
             continue
         return str(scratch / "plan"), str(scratch / "code")

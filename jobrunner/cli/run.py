@@ -70,6 +70,7 @@ def run(
       jobrunner run wordcount.py books/ | head
       jobrunner run wordcount.py:job 'logs/*.txt' --output counts --reducers 4 --if-exists replace
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
+      curl -s https://example.com/events | jobrunner run events.py - --input-format jsonl --mappers 8
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
     where, sets = ClusterOptions(cluster, directory, token_file, connect_timeout), sets or []

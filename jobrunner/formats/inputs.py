@@ -27,6 +27,7 @@ from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, detect_compression
 from jobrunner.formats.lazy import arrow, compression, object_reuse, pa, value_batches
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
+from jobrunner.storage.blobs import read_stored
 from jobrunner.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
 from jobrunner.storage.partition_columns import file_columns
 from jobrunner.storage.urls import compression_of, is_local, shown_url
@@ -98,7 +99,7 @@ class InputSplit(msgspec.Struct, frozen=True):
     """The input of one map task, for an `InputFormat` that does not read files.
 
     name: Identifies the split in errors, in `task().split.path` and in the manifest. It must not contain secrets.
-    data: Everything that `read_split` needs, in any encoding. It is stored in the job's plan.
+    data: Everything that `read_split` needs, in any encoding. It is stored with the job.
     """
 
     name: str
@@ -335,7 +336,8 @@ def open_file_range(
         counters=counters, skip_record=skip_record if plan.bad_records != "fail" else None, progress=progress,
     )  # fmt: skip
     if file.split is not None:
-        return open_split(plan.format, InputSplit(file.url, file.split), context)
+        data = b"".join(read_stored(file.split)) if file.is_stored else file.split
+        return open_split(plan.format, InputSplit(file.url, data), context)
     return open_range(plan.format, ByteRange(file, file_range.start, file_range.start + file_range.length, context))
 
 

@@ -15,7 +15,7 @@ from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, manifest_entry, output_format
 from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
-from jobrunner.protocol.client import Edge, EdgeKind, HostRules, StageSpec, SubmitJob, check_graph, is_linear
+from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, StageSpec, SubmitJob, check_graph, is_linear
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
 from jobrunner.spec.job import JobSpec
@@ -29,10 +29,11 @@ from jobrunner.spec.plan_values import (
     OutputTarget,
     ShufflePlan,
 )
-from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.spec.settings import InputSection, LimitsSection, Settings
 from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
+    from jobrunner.storage.blobs import Spools
     from jobrunner.storage.listing import Listing
 
 SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
@@ -164,15 +165,20 @@ _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count()
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
+_LOGGED_SHARE = 16
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 
 
 class BuiltJob(msgspec.Struct, frozen=True):
-    """A job that is ready to submit: the SubmitJob command and the blobs that it references by hash."""
+    """A job that is ready to submit: the SubmitJob command and the blobs that it references by hash.
+
+    `blobs` includes the plan even if it is a large blob. All other large blobs are in `spools`.
+    """
 
     plan: JobPlan
     blobs: dict[Hash, bytes]
     submit: SubmitJob
+    spools: "Spools | None" = None
 
 
 def build_job(
@@ -193,6 +199,7 @@ def build_job(
     shown_sources: tuple[str, ...] = (),
     brings_files: bool = False,
     seeds: tuple[int, ...] = (),
+    spools: "Spools | None" = None,
 ) -> BuiltJob:
     """Build the plan, the blobs and the command that submits the job.
 
@@ -200,7 +207,7 @@ def build_job(
     partitioning. `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
     `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
 
-    Raise SpecError if the job exceeds limits.job_bytes_max or limits.tasks_max.
+    Raise SpecError if the job exceeds a limit on its size or on its tasks.
     """
     plan = build_plan(
         spec,
@@ -213,10 +220,9 @@ def build_job(
         uncut=uncut,
         brings_files=brings_files,
     )
-    plan = msgspec.structs.replace(plan, seeds=seeds)
+    plan = msgspec.structs.replace(_with_blobs(plan, spools), seeds=seeds)
     plan_blob = encode_plan(plan)
     foldable = _foldable_reducers(spec, plan)
-    _check_bytes(plan_bytes=len(plan_blob), code_bytes=len(code), bytes_max=settings.limits.job_bytes_max)
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
@@ -236,8 +242,9 @@ def build_job(
         sources=shown_sources,
         lock_service=settings.output.external_lock,
         hosts=_host_rules(plan, settings),
+        large=_large_blobs(plan_blob, code, spools, settings.limits) or msgspec.UNSET,
     )
-    return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit)
+    return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit, spools)
 
 
 def _foldable_reducers(spec: JobSpec, plan: JobPlan) -> int:
@@ -447,18 +454,30 @@ def _split_rule(settings: Settings, reducers: int, slots: int) -> SplitRule | No
     return SplitRule(factor, shuffle.split_bytes_min, min(shuffle.split_parts_max, slots))
 
 
-def _check_bytes(*, plan_bytes: int, code_bytes: int, bytes_max: int) -> None:
-    if plan_bytes + code_bytes > bytes_max:
-        larger = (
-            "the plan is the larger part: use fewer input files or a larger input.split_bytes"
-            if plan_bytes > code_bytes
-            else "the code is the larger part: check for large values in the functions' globals or closures"
-        )
+def logged_bytes_max(limits: LimitsSection) -> int:
+    """Return the size above which a plan or the splits of an input become a large blob."""
+    return limits.job_bytes_max // _LOGGED_SHARE
+
+
+def _with_blobs(plan: JobPlan, spools: "Spools | None") -> JobPlan:
+    blobs = {name: spool.hash for name, spool in spools.by_name.items()} if spools else {}
+    return msgspec.structs.replace(plan, large_blobs=blobs, brings_files=plan.brings_files or bool(blobs))
+
+
+def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:
+    """Return the blobs that bypass the log. Raise SpecError if the job is too large."""
+    if len(code) > limits.job_bytes_max:
         raise SpecError(
-            f"limits.job_bytes_max: found a job of {plan_bytes + code_bytes} bytes (plan {plan_bytes}, "
-            f"code {code_bytes}), allowed: at most {bytes_max}; {larger}; or raise the limit (--set "
-            "limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
+            f"limits.job_bytes_max: found code of {len(code)} bytes, allowed: at most {limits.job_bytes_max}; check "
+            "for large values in the functions' globals or closures, and ship them with files= instead; or raise the "
+            "limit (--set limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
         )
+    sizes = {spool.hash: spool.size for spool in spools.by_name.values()} if spools else {}
+    if len(plan) > min(logged_bytes_max(limits), limits.job_bytes_max - len(code)):
+        if spools:
+            spools.check_room("input", len(plan))
+        sizes[blob_hash(plan)] = len(plan)
+    return tuple(LargeBlob(*blob) for blob in sizes.items())
 
 
 # The preferred hosts of each input split are derived from the hosts of its files' extents.

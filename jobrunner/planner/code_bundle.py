@@ -65,6 +65,7 @@ class SideFile(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
     archive: bool = False
     executable: bool = False
+    is_stored: bool = False  # `data` only refers to the content. See `storage.blobs.read_stored`.
 
 
 class Requirements(msgspec.Struct, frozen=True):

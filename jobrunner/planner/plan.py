@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.errors import CorruptData
+from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
 from jobrunner.protocol.client import StageSpec
@@ -146,6 +146,8 @@ class JobPlan(CommitPlan, frozen=True):
     storage: StorageSection = msgspec.field(default_factory=StorageSection)
     brings_files: bool = False  # The job has side files, packages or state that must be isolated from other jobs.
     input_paths: tuple[InputPath, ...] = ()
+    # The large blobs that tasks read, by name. A worker stores them next to the plan.
+    large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
@@ -201,8 +203,12 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def encode_plan(plan: JobPlan) -> bytes:
-    """Encode and compress a plan."""
-    return zlib.compress(_encoder.encode(plan.with_formats(lambda _, format: describe_format(format))), 1)
+    """Encode and compress a plan. Raise SpecError if workers would reject its size."""
+    encoded = _encoder.encode(plan.with_formats(lambda _, format: describe_format(format)))
+    if len(encoded) >= _PLAN_BYTES_MAX:
+        found = f"{len(plan.inputs)} files, whose list takes {len(encoded) >> 20} MiB"
+        raise SpecError(f"input: found {found}, allowed: {_PLAN_BYTES_MAX >> 20} MiB; run several jobs")
+    return zlib.compress(encoded, 1)
 
 
 def decode_plan(data: bytes) -> JobPlan:
@@ -251,9 +257,9 @@ def blob_hash(data: bytes) -> Hash:
 def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath, ...]:
     """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
-    Opaque splits and files that are in no split are skipped, because no task opens them.
+    Only external files that are in some split count, because no task needs access to the others.
     """
-    numbers = [number for number in splits.files() if files[number].split is None]
+    numbers = [number for number in splits.files() if files[number].is_external]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
     runs = [(directory.split("/"), next(run)) for directory, run in by_directory]
     depth = max((len(parts) for parts, _ in runs), default=0)

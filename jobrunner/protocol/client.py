@@ -43,6 +43,13 @@ class PutBlob(Message, frozen=True):
     data: bytes
 
 
+class LargeBlob(Value, frozen=True):
+    """A blob that the masters store as a file, outside the log. See master/service/large_blobs.py."""
+
+    hash: Hash
+    bytes: Natural
+
+
 SOURCES_MAX = 20
 
 
@@ -202,6 +209,12 @@ class SubmitJob(
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
+    large: tuple[LargeBlob, ...] | msgspec.UnsetType = msgspec.UNSET  # Unset if there are none. From log level 4.
+
+    @property
+    def large_blobs(self) -> tuple[LargeBlob, ...]:
+        """The blobs outside the replicated state. They may include the plan."""
+        return self.large or ()
 
     @property
     def rules(self) -> HostRules:
@@ -209,7 +222,9 @@ class SubmitJob(
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
-        return (self.plan, self.code, *(stage.locations for stage in self.stages if stage.locations))
+        """The blobs in the replicated state."""
+        plan = () if any(large.hash == self.plan for large in self.large_blobs) else (self.plan,)
+        return (*plan, self.code, *(stage.locations for stage in self.stages if stage.locations))
 
     def located(self, locations: Hash, position: int = 0) -> "SubmitJob":
         """Return the job with these split locations for the stage at `position`. "" removes them."""

@@ -7,6 +7,7 @@
 - `client.MasterClient` calls the masters, with leader discovery and retries.
 - `server.RpcServer` passes incoming requests to a `Handler`.
 - `peers.PeerLinks` carries one-way messages between masters, over two connections per peer.
+- `transfer` streams large blobs to and from files.
 - `dialing` and `listener` open and accept connections; `tls` and `address` support them.
 
 aiohttp serves the port and implements the WebSocket. A frame is a msgpack array of envelopes (`channel.py`). An

@@ -18,9 +18,10 @@ rather than seconds, so suspending its process counts as only one missed interva
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 
@@ -40,6 +41,7 @@ from jobrunner.rpc.dialing import (
     new_session,
 )
 from jobrunner.rpc.tls import certificates_of
+from jobrunner.rpc.transfer import BlobId, download, post
 from jobrunner.spec.settings import Settings
 
 _BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
@@ -351,6 +353,54 @@ class MasterClient:
             except (Refused, Unavailable) as error:
                 failure = error
         raise failure
+
+    async def download_blob(self, blob: BlobId, path: str) -> None:
+        """Store a large blob at `path`. Followers are asked first, to spare the leader. See `transfer.download`."""
+        await self.wait_connected(self._settings.limits.call_timeout_ms / 1000)
+        addresses = self._by_preference(leader_first=False)
+        bytes_max = self._settings.limits.job_data_bytes_max
+        await download(self.session, addresses, blob, path, bytes_max=bytes_max, is_durable=False)
+
+    async def upload_blob(self, blob: BlobId, file: BinaryIO, size: int) -> None:
+        """Store a large blob on a majority of the masters, through any one of them.
+
+        Raises Refused if all masters refuse it, and Unavailable limits.connect_timeout_ms after the first failure.
+        """
+        timeout_s, deadline = self._settings.limits.connect_timeout_ms / 1000, math.inf
+        while await self.wait_connected(timeout_s):
+            errors = []
+            for address in self._by_preference(leader_first=True):
+                try:
+                    return await self._upload_to(address, blob, file, size)
+                except (Refused, Unavailable) as error:
+                    errors.append(error)
+            deadline = min(deadline, self._clock.now() + timeout_s)
+            if self._clock.now() >= deadline or all(isinstance(error, Refused) for error in errors):
+                raise errors[0]
+            await asyncio.sleep(_REDIAL_MAX_S)
+        raise Unavailable(f"no master of {', '.join(self._dialers)} could be reached for {timeout_s:g} s")
+
+    async def _upload_to(self, address: str, blob: BlobId, file: BinaryIO, size: int) -> None:
+        try:
+            status = await post(self.session, address, f"{blob.route}/replicate")
+        except Refused as error:
+            if error.fields.get("status") != 404:
+                raise
+            file.seek(0)
+            await post(self.session, address, blob.route, file, size)
+            status = 202
+        while status == 202:  # Each copy ends, because a transfer fails if it stalls.
+            status = await post(self.session, address, f"{blob.route}/replicate")
+
+    def _by_preference(self, *, leader_first: bool) -> list[str]:
+        """Return the connected masters in random order, except for the leader. Unresponsive ones come last."""
+        return sorted(
+            self._rng.sample(self.connected, len(self.connected)),
+            key=lambda each: (
+                self._silent_ticks.get(each, 0) >= _BEACONS_MISSED,
+                (each == self.leader_address) != leader_first,
+            ),
+        )
 
     async def close(self) -> None:
         """Close all connections and fail outstanding calls. Idempotent."""

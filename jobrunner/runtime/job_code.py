@@ -25,6 +25,7 @@ from jobrunner.runtime.loading.process_reuse import may_leave_state
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.random_numbers import seed_task
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.storage.blobs import use_blobs
 from jobrunner.storage.filesystem import preload, use_config_dir
 
 
@@ -123,6 +124,7 @@ def load_plan(plan_file: str) -> JobPlan:
     with open(plan_file, "rb") as file:
         plan = decode_plan(file.read())
     use_config_dir(plan.storage.config_dir)
+    use_blobs(plan.large_blobs, os.path.dirname(os.path.abspath(plan_file)))
     return plan
 
 

@@ -38,7 +38,13 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     # reads the part of the text that is proportional to its byte range, and the last one reads to the end.
     ranges: int = 0
     text_bytes: int = 0
+    is_stored: bool = False  # `split` only refers to the split's data. See `storage.blobs.read_stored`.
     by_records: bool = False  # A byte range of this small file stands for the same share of its records.
+
+    @property
+    def is_external(self) -> bool:
+        """True for a file that workers need access to, unlike an opaque split or one that ships with the job."""
+        return self.split is None and not self.url.startswith("<")
 
 
 class FileRange(PlanValue, array_like=True, frozen=True):

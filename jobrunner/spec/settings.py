@@ -457,8 +457,16 @@ class LimitsSection(Section, frozen=True):
     frame_bytes_max: Annotated[int, about("largest message between processes", unit="bytes", ge=65_536)] = 1_048_576
     chunk_bytes: Annotated[int, about("size of a blob chunk in one log entry", unit="bytes", ge=4096)] = 262_144
     job_bytes_max: Annotated[
-        int, about("total size of one job's code, files and plan stored on the masters", unit="bytes", ge=65_536)
+        int, about("size of one job's code and other small data in the masters' log", unit="bytes", ge=65_536)
     ] = 4_194_304
+    job_data_bytes_max: Annotated[
+        int,
+        about(
+            "total size of one job's items, standard input, large files and file list, on each master's disk",
+            unit="bytes",
+            ge=0,
+        ),
+    ] = 17_179_869_184
     jobs_running_max: Annotated[int, about("unfinished jobs before submissions are rejected", ge=1)] = 1_000
     jobs_kept_max: Annotated[int, about("finished jobs retained; resubmitting an evicted job runs it again", ge=1)] = (
         1_000

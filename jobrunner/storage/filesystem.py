@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, cast
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
+from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.storage.urls import is_http, is_local, local_path, scheme_of, server_of, shown_url
 
 _COPY_BYTES = 1 << 20
@@ -118,6 +119,8 @@ def preload(urls: Iterable[str]) -> None:
 
 def open_input(url: str) -> BinaryIO:
     """Open a file for reading. Raises OSError, or SpecError if no library supports the URL."""
+    if is_blob_name(url):
+        return open_blob(url)
     if is_local(url):
         return open(local_path(url), "rb", buffering=0)
 
@@ -140,8 +143,8 @@ def has_ranges(url: str) -> bool:
 def read_head(url: str, size: int) -> bytes:
     """Return the first `size` bytes of a file, or the whole file if it is smaller. Raises OSError."""
     if is_local(url):
-        with open(local_path(url), "rb", buffering=0) as file:
-            return read_exactly(cast(BinaryIO, file), size)
+        with open_input(url) as file:
+            return read_exactly(file, size)
     filesystem, path = open_filesystem(url)
     try:
         return read_range(filesystem, path, start=0, end=size)[:size]
@@ -187,6 +190,9 @@ def truncated_download(path: str, *, received: int, size: int) -> OSError:
 
 def stat_input(url: str) -> InputFile:
     """Return the current size and version of an input file. Raises OSError, SpecError."""
+    if is_blob_name(url):
+        with open_blob(url) as file:
+            return InputFile(url, file.seek(0, io.SEEK_END), -1, hash_of_blob(url))
     if is_local(url):
         return stat_local(os.stat(local_path(url)), url)
     filesystem, path = open_filesystem(url)

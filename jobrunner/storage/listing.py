@@ -16,7 +16,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
@@ -26,7 +26,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import FILE_SERVERS, file_info, is_file_server, open_filesystem, stat_info
+from jobrunner.storage.filesystem import FILE_SERVERS, file_info, is_file_server, open_filesystem, stat_info, stat_input
 from jobrunner.storage.partition_columns import file_columns, path_columns
 from jobrunner.storage.urls import (
     canonical_url,
@@ -72,19 +72,21 @@ class _Notes(msgspec.Struct):
     keeps_links: bool = False
 
 
-def list_sources(sources: Sequence[Sequence[str]], keeping_links: Container[int] = ()) -> Listing:
+def list_sources(
+    sources: Sequence[Sequence[str]], keeping_links: Container[int] = (), stored: Mapping[str, str] = {}
+) -> Listing:
     """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
 
-    `keeping_links` has the indices of the sources to list with `keeps_links`.
+    `keeping_links` has the indices of the sources to list with `keeps_links`. See `list_inputs` for `stored`.
     """
     if len(sources) == 1:
-        return list_inputs(sources[0], keeps_links=0 in keeping_links)
+        return list_inputs(sources[0], keeps_links=0 in keeping_links, stored=stored)
     files: list[InputFile] = []
     directories: list[InputDirectory] = []
     problems: list[str] = []
     for number, inputs in enumerate(sources):
         try:
-            listing = list_inputs(inputs, keeps_links=number in keeping_links)
+            listing = list_inputs(inputs, keeps_links=number in keeping_links, stored=stored)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
             directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
         except SpecError as error:
@@ -93,10 +95,11 @@ def list_sources(sources: Sequence[Sequence[str]], keeping_links: Container[int]
     return Listing(tuple(files), tuple(directories))
 
 
-def list_inputs(inputs: Sequence[str], *, keeps_links: bool = False) -> Listing:
+def list_inputs(inputs: Sequence[str], *, keeps_links: bool = False, stored: Mapping[str, str] = {}) -> Listing:
     """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
 
-    With `keeps_links`, every symbolic link is a file of its own, even if its target is listed too.
+    With `keeps_links`, every symbolic link is a file of its own, even if its target is listed too. `stored` has the
+    blob names of inputs that ship with the job.
     """
     notes = _Notes(keeps_links=keeps_links)
     files: list[InputFile] = []
@@ -104,7 +107,9 @@ def list_inputs(inputs: Sequence[str], *, keeps_links: bool = False) -> Listing:
     with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
         requests = {text: pool.submit(_remote, text) for text in remotes}
     for text in inputs:
-        if is_local(text):
+        if text in stored:
+            files.append(stat_input(stored[text]))
+        elif is_local(text):
             files += _local(text, notes)
         else:
             listed, more = requests[text].result()

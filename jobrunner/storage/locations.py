@@ -36,7 +36,7 @@ def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
-        if file.bytes <= 0:
+        if file.bytes <= 0 or not file.is_external:
             continue
         if is_local(file.url):
             if host := at_mount_of(file.url, hosts):

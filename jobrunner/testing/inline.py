@@ -48,6 +48,7 @@ from jobrunner.spec.file_counts import too_many_bad_records
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.storage.blobs import Spools
 from jobrunner.storage.listing import Listing
 from jobrunner.testing.rollback import Checkpoint
 
@@ -87,7 +88,8 @@ def run_inline(
     """
     splits = _cut_splits(job, records, max(1, mappers))
     snapshot = snapshot_of(job)
-    packed = pack_snapshot(job, snapshot, bytes_max=_SETTINGS.limits.job_bytes_max)
+    spools = Spools(_SETTINGS.limits.job_data_bytes_max)
+    packed = pack_snapshot(job, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
     lists = _Lists([split for _, split in splits], job)
     register_classes(snapshot.classes)
     isolated = Checkpoint(snapshot).isolated

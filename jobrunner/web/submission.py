@@ -126,6 +126,8 @@ def submit_arguments(body: SubmitBody) -> list[str]:
     """Return the arguments of `jobrunner submit` for a request. Raises SpecError if an option is invalid."""
     options = _options_of(body)
     resolve_options(SubmitOptions, options)  # Otherwise a parameter named "a=b" would silently become "a".
+    if any(url == "-" or url.startswith(("/dev/stdin", "/dev/fd/")) for url in options.get("input", ())):
+        raise SpecError("input: found standard input, allowed: files that the workers can read")
     arguments = []
     for name, value in options.items():
         flag = flag_of(name, declared(SubmitOptions)[name])

@@ -1,7 +1,7 @@
 """The worker's local directory, its background cleanup, and the agent's configuration.
 
     worker-N/directory.json          {"uuid", "cluster_id"}; replaced only if the directory turns out to be a copy
-    worker-N/blobs/<hash>            plans and code, verified against their hash
+    worker-N/blobs/<hash>            plans, code and large blobs, verified against their hash
     worker-N/responses/<job>/...     large MapOutputs and Winners, as files that slots read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
@@ -40,6 +40,7 @@ from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
 _HASH = re.compile(r"[0-9a-f]{64}")
+_UNLINK_BYTES_MAX = 16 << 20  # Deleting a larger file could delay heartbeats, so it goes to the trash.
 _OF_JOBS = ("responses", "scratch", "blocks")  # Each has one subdirectory per job.
 
 
@@ -198,7 +199,8 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
     paths = [directory.below(folder, job) for folder in _OF_JOBS]
     for blob in blobs:  # Delete immediately, because the next job may have the same code.
         with contextlib.suppress(OSError):
-            os.unlink(blob_file(directory, blob))
+            if os.path.getsize(blob_file(directory, blob)) <= _UNLINK_BYTES_MAX:
+                os.unlink(blob_file(directory, blob))
     with contextlib.suppress(OSError):
         # Side files and temporary files are prefixed with the hash.
         names = os.listdir(directory.below("blobs"))

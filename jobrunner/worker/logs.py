@@ -11,10 +11,11 @@ directories, and prune the oldest jobs when there are too many or the disk is ne
 import contextlib
 import logging
 import os
+import re
 import shutil
 import threading
 from collections import deque
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -198,13 +199,18 @@ def _usage(path: str) -> tuple[int, int]:
 REPLAY_FILES = ("plan", "code")
 
 
+def is_replay_file(name: str) -> bool:
+    return name in REPLAY_FILES or re.fullmatch(r"[0-9a-f]{64}", name) is not None
+
+
 def replay_file(cluster_dir: str, job: JobId, name: str) -> str:
-    assert name in REPLAY_FILES, name
+    """Return the path of one of REPLAY_FILES, or of the large blob with this hash."""
+    assert is_replay_file(name), name
     return os.path.join(cluster_dir, "jobs", job, name)
 
 
-def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str) -> None:
-    """Preserve the job's plan and code files for replay. Raises OSError."""
+def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str, large_blobs: Sequence[str] = ()) -> None:
+    """Preserve the job's plan and code for replay, and its large blobs if they can be linked. Raises OSError."""
     _make_below(cluster_dir, os.path.join(cluster_dir, "jobs", job))
     for name, blob in (("code", code), ("plan", plan)):
         kept = replay_file(cluster_dir, job, name)
@@ -215,15 +221,17 @@ def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str) -> No
         except OSError:  # Hard links do not work across file systems.
             with open(blob, "rb") as file:
                 write_atomically(kept, file.read(), sync_file=False, sync_name=False)
+    for blob in large_blobs:
+        with contextlib.suppress(FileExistsError):
+            os.link(blob, replay_file(cluster_dir, job, os.path.basename(blob)))
 
 
-def read_replay_file(cluster_dir: str, job: JobId, name: str) -> bytes | None:
-    """Read one of REPLAY_FILES. Return None if it is not on this host. Raises OSError."""
-    try:
-        with open(replay_file(cluster_dir, job, name), "rb") as file:
-            return file.read()
-    except FileNotFoundError:
-        return None
+def replay_blobs(cluster_dir: str) -> dict[JobId, list[str]]:
+    """Return the paths of the large blobs that are kept for replay, by job."""
+    paths: dict[JobId, list[str]] = {}
+    for path in Path(cluster_dir).glob("jobs/*/" + "[0-9a-f]" * 64):
+        paths.setdefault(JobId(path.parent.name), []).append(str(path))
+    return paths
 
 
 # --- log store -------------------------------------------------------------------------------------------------------

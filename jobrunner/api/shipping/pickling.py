@@ -33,19 +33,21 @@ from jobrunner.planner.code_bundle import (
 )
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.runtime.random_numbers import advance_generators
+from jobrunner.storage.blobs import Spools
 
 _KEYS = ("map", "reduce", "combine", "partition")
+_FILES_SHARE = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
 _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
-def pack_job(job: JobDefinition, *, bytes_max: int = 1 << 30, plan_bytes: int = 0) -> bytes:
-    """Serialize the job's functions and everything they ship with. The blob and the plan share the `bytes_max` limit.
+def pack_job(job: JobDefinition, spools: Spools | None = None, *, bytes_max: int = 1 << 30) -> bytes:
+    """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
 
     The job's global random generators are advanced afterwards, so that its next run gets different numbers.
-    Raises SpecError naming any unpicklable function or global, or oversized files.
+    Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
     snapshot = snapshot_of(job)
-    packed = pack_snapshot(job, snapshot, bytes_max=bytes_max, plan_bytes=plan_bytes)
+    packed = pack_snapshot(job, snapshot, spools or Spools(sys.maxsize), bytes_max=bytes_max)
     advance_generators(snapshot.values())
     return packed
 
@@ -54,12 +56,12 @@ def snapshot_of(job: JobDefinition) -> JobSnapshot:
     return JobSnapshot(step_codes(job), job._module)
 
 
-def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, *, bytes_max: int, plan_bytes: int = 0) -> bytes:
+def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, spools: Spools, *, bytes_max: int) -> bytes:
     """Serialize a job as `pack_job` does, without side effects."""
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    files = _side_files(job, bytes_max)
+    files = _side_files(job, spools, bytes_max // _FILES_SHARE)
     requirements = _requirements(job)
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.keeps_processes)
@@ -69,27 +71,26 @@ def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, *, bytes_max: int, 
     if taken > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
         taken = len(pack_code(bundle))
     try:
-        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken - plan_bytes) * 63 // 64))
+        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken) * 63 // 64))
     except SpecError:
         raise
     except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
         raise _unpicklable(job, error) from error
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
-        from jobrunner.api.shipping.side_files import too_large
-
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
-        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; {too_large(bytes_max)}")
+        allowed = f"{bytes_max} bytes of modules and packages, compressed (limits.job_bytes_max)"
+        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; allowed: {allowed}")
     return packed
 
 
-def _side_files(job: JobDefinition, bytes_max: int) -> list[SideFile]:
+def _side_files(job: JobDefinition, spools: Spools, bytes_max: int) -> list[SideFile]:
     if not (job.files or job.archives):
         return []
     from jobrunner.api.shipping.side_files import read_side_files
 
-    return read_side_files(job, bytes_max=bytes_max)
+    return read_side_files(job, spools, bytes_max=bytes_max)
 
 
 def _requirements(job: JobDefinition) -> Requirements | None:

@@ -4,12 +4,16 @@ import inspect
 import os
 import re
 from collections.abc import Iterator, Sequence
-from os import PathLike
+from contextlib import contextmanager
+from itertools import accumulate
 from pathlib import Path
+
+import msgspec
 
 from jobrunner.api.definition import JobDefinition
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import Requirements, SideFile
+from jobrunner.storage.blobs import CHUNK_BYTES, Spools
 
 _ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
 _NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
@@ -17,46 +21,65 @@ _LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A b
 _DEPTH_MAX = 20
 
 
-def read_side_files(job: JobDefinition, *, bytes_max: int) -> list[SideFile]:
-    """Read the job's files and archives, each under the name that tasks use to open it.
+class _Found(msgspec.Struct, frozen=True):
+    key: str  # The argument of Job that names it.
+    path: str
+    size: int
 
-    `bytes_max` limits the compressed size of the whole bundle; files far above it are rejected without being read.
-    Raises SpecError.
+
+def read_side_files(job: JobDefinition, spools: Spools, *, bytes_max: int) -> list[SideFile]:
+    """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError.
+
+    The smallest ones, up to `bytes_max` in total, are returned with their content. The others are streamed to a blob.
     """
+    found = _find_files(job)
+    by_size = sorted(found, key=lambda name: found[name].size)
+    totals = accumulate(found[name].size for name in by_size)
+    large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
+    references = {}
+    if large:
+        spools.check_room(f"{found[by_size[-1]].key}: {found[by_size[-1]].path}", sum(found[n].size for n in large))
+        spool = spools.create("<files>")
+        offsets = {name: spool.append(_chunks(found[name])) for name in large}
+        spool.finish()
+        references = {name: spool.reference(offsets[name]) for name in large}
+    return [
+        SideFile(
+            name, references.get(name) or b"".join(_chunks(file)), archive=file.key == "archives",
+            executable=os.access(file.path, os.X_OK), is_stored=name in references,
+        )
+        for name, file in found.items()
+    ]  # fmt: skip
+
+
+def _find_files(job: JobDefinition) -> dict[str, _Found]:
+    """Return the job's files and archives by their names in tasks."""
     home = _directory_of(job)
-    found: dict[str, SideFile] = {}
-    for key, paths, archive in (("files", job.files, False), ("archives", job.archives, True)):
-        for file in _read(key, paths, home, archive=archive, bytes_max=bytes_max):
-            if file.name in found:
-                raise SpecError(f"{key}: found two named {file.name!r}, allowed: one; rename one with PATH#NAME")
-            found[file.name] = file
-    return list(found.values())
+    found: dict[str, _Found] = {}
+    for key, paths in (("files", job.files), ("archives", job.archives)):
+        for given in [os.fspath(path) for path in paths]:
+            top, top_name = _split(key, given, home)
+            if key == "archives" and not (os.path.isfile(top) and top.lower().endswith(_ARCHIVES)):
+                raise SpecError(f"{key}: found {given!r}, allowed: one of {', '.join(_ARCHIVES)}")
+            for path, name in _tree(top, top_name):
+                if name in found:
+                    raise SpecError(f"{key}: found two named {name!r}, allowed: one; rename one with PATH#NAME")
+                with _read_errors(key, path):
+                    found[name] = _Found(key, path, os.path.getsize(path))
+    return found
 
 
-def _read(
-    key: str, paths: Sequence[str | PathLike[str]], home: str | None, *, archive: bool, bytes_max: int
-) -> Iterator[SideFile]:
-    for given in [os.fspath(path) for path in paths]:
-        path, name = _split(key, given, home)
-        if archive and not (os.path.isfile(path) and path.lower().endswith(_ARCHIVES)):
-            raise SpecError(f"{key}: found {given!r}, allowed: one of {', '.join(_ARCHIVES)}")
-        for file, inner in _tree(path, name):
-            size = os.path.getsize(file)
-            if size > 100 * bytes_max:
-                raise SpecError(f"{key}: found {file} of {size >> 20} MiB, {too_large(bytes_max)}")
-            try:
-                with open(file, "rb") as opened:
-                    yield SideFile(inner, opened.read(), archive, os.access(file, os.X_OK))
-            except OSError as error:
-                raise SpecError(f"{key}: {file} cannot be read: {error.strerror}") from error
+def _chunks(file: _Found) -> Iterator[bytes]:
+    with _read_errors(file.key, file.path), open(file.path, "rb") as opened:
+        yield from iter(lambda: opened.read(CHUNK_BYTES), b"")
 
 
-def too_large(bytes_max: int) -> str:
-    """Return the hint for a job that exceeds the size limit."""
-    return (
-        f"allowed: {bytes_max} bytes for all files shipped with a job, compressed (limits.job_bytes_max); put "
-        "large files where every worker can read them, as on S3, and let your function open their URL (fsspec.open)"
-    )
+@contextmanager
+def _read_errors(key: str, path: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SpecError(f"{key}: {path} cannot be read: {error.strerror}") from error
 
 
 def _split(key: str, given: str, home: str | None) -> tuple[str, str]:

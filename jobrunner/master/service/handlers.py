@@ -368,6 +368,8 @@ class Requests:
         limits = self._master.settings.limits
         for data in blobs.values():
             self._check_blob(len(data), data)
+        if (size := sum(large.bytes for large in message.large_blobs)) > limits.job_data_bytes_max:
+            raise Refused(f"the job has {size} bytes of data: limits.job_data_bytes_max is {limits.job_data_bytes_max}")
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
@@ -384,7 +386,7 @@ class Requests:
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
         check_level(message, max(controller.level, self._master.state.level))
-        if self._master.state.level < GRAPH_LEVEL and not is_linear(message.stages):
+        if self._master.state.level < GRAPH_LEVEL and (message.large_blobs or not is_linear(message.stages)):
             raise Unavailable("the masters are raising their log level")
         message = job_at_level(message, self._master.state.level)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)

@@ -37,6 +37,7 @@ from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
 from jobrunner.master.service.handlers import Requests, piggyback_data, relay_check
 from jobrunner.master.service.integrations import send_notifications
+from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.validation import kills_of_invalid_jobs
 from jobrunner.master.state.commands import (
@@ -184,6 +185,8 @@ class MasterServer:
         self._server.add_get("/member", self._get_member)
         self._server.add_get("/backup", self._get_backup)
         self._http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+        self._large_blobs = LargeBlobs(config, self._http, state=self._current_state, voters=self._voters)
+        self._large_blobs.add_routes(self._server)
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
         self._corruption = CorruptionMonitor(
             config.member, check_s=self.settings.raft.check_ms / 1000, propose=self.propose,
@@ -225,6 +228,7 @@ class MasterServer:
         # In a new group all logs are equal, so one master campaigns immediately instead of waiting for a timeout.
         await self._driver.start(campaign=self._fresh and self._config.master_id == 0)
         self.membership.start(fresh=self._joins)
+        self._start_task(self._large_blobs.run())
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
         return address
 
@@ -236,6 +240,10 @@ class MasterServer:
 
     def _voters(self) -> tuple[Member, ...]:
         return self._driver.status().members.voters
+
+    def _current_state(self) -> MasterState | None:
+        """Return the state, unless there is no leader to bring it up to date."""
+        return self.state if self._leader_address else None
 
     def _removed(self) -> None:
         logger.warning("this master was removed from the group: stopping")

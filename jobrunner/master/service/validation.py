@@ -65,6 +65,8 @@ STAGES_MAX = 1_000
 SLOTS_MAX = 65_536
 _ID_CHARS_MAX = 64
 _INT32_MAX, _INT64_MAX = (1 << 31) - 1, (1 << 63) - 1
+_HASH = re.compile(r"[0-9a-f]{64}")
+_LARGE_BLOBS_MAX = 1_000
 _JOB_ID = re.compile(r"j-[0-7][0-9a-hjkmnp-tv-z]{25}")
 _STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 _MEMBER_ID = re.compile(r"[0-9a-f]{32}")
@@ -110,6 +112,9 @@ def _check_job(job: SubmitJob) -> None:
     _check_amounts("resources", job.resources)
     _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
     _check_stages(job)
+    _check_range("number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
+    for large in job.large_blobs:
+        _check_form("blob", large.hash, _HASH, "a SHA-256 hash")
     for path in job.rules.inputs:
         _check_lengths(URL_CHARS_MAX, {"input": path.url})
 

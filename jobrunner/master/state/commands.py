@@ -25,6 +25,7 @@ TINY_JOBS_LEVEL = 2  # Adds PutAndSubmit, and allows more than three attempts to
 LATE_KILL_LEVEL = 2  # A job that is killed while committing ends as killed instead of failed.
 HOSTS_LEVEL = 3  # The masters track each host's access to paths, and all retries are bounded.
 GRAPH_LEVEL = 4  # From this level on, the stages of a job may be any DAG, and may write several outputs.
+LARGE_BLOBS_LEVEL = 4  # Adds `SubmitJob.large`.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -80,6 +81,8 @@ class PutAndSubmit(Submit, frozen=True):
 
 def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
     """Return the job without the fields that this log level does not support."""
+    if level < LARGE_BLOBS_LEVEL:
+        job = msgspec.structs.replace(job, large=msgspec.UNSET)  # `check_level` has rejected jobs that have any.
     if level < HOSTS_LEVEL:
         job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
     is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
@@ -88,6 +91,11 @@ def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
 
 def check_level(job: SubmitJob, level: int) -> None:
     """Raise Refused for a job that masters of this log level cannot run."""
+    if level < LARGE_BLOBS_LEVEL and job.large_blobs:
+        raise Refused(
+            f"job {job.job}: standard input and large files or lists need log level {LARGE_BLOBS_LEVEL}, but the "
+            f"cluster is at level {level}: upgrade all masters, and keep them running until the level is raised"
+        )
     if level < GRAPH_LEVEL and not is_linear(job.stages):
         raise Refused(
             f"job {job.job}: a branching stage graph or a named output needs log level {GRAPH_LEVEL}, but the cluster "

@@ -23,7 +23,7 @@ from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
-IMPORTS = "its workers: they import its modules or install its requirements"
+IMPORTS = "its workers: they import its modules, fetch its files or install its requirements"
 NO_MAJORITY = "a majority of the masters: there is no leader"
 _SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200

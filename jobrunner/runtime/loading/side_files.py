@@ -18,6 +18,8 @@ from itertools import islice
 from jobrunner.files import make_directories
 from jobrunner.functions.context import set_files
 from jobrunner.planner.code_bundle import SideFile
+from jobrunner.storage.blobs import read_stored
+from jobrunner.storage.filesystem import read_head
 
 _LINKS_MAX = 10_000
 
@@ -70,19 +72,22 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
         if file.archive:
             _unpack(file, path)
             continue
-        with open(path, "xb") as written:
-            written.write(file.data)
+        _write(file, path)
         os.chmod(path, 0o555 if file.executable else 0o444)  # Read-only, because all tasks share it.
     _link_all(directory)
+
+
+def _write(file: SideFile, path: str) -> None:
+    with open(path, "xb") as written:
+        written.writelines(read_stored(file.data) if file.is_stored else [file.data])
 
 
 def _unpack(archive: SideFile, path: str) -> None:
     """Extract an archive into a directory of the same name."""
     packed = f"{path}.packed"
-    with open(packed, "xb") as written:
-        written.write(archive.data)
+    _write(archive, packed)
     os.mkdir(path)
-    if archive.data.startswith(b"PK"):
+    if read_head(packed, 2) == b"PK":
         shutil.unpack_archive(packed, path, "zip")
     else:
         with tarfile.open(packed) as opened:

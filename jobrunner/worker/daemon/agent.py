@@ -26,6 +26,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.host import this_host
 from jobrunner.ids import JobId, SlotOwner, Token
 from jobrunner.planner.plan import AttemptPlan, JobPlan
+from jobrunner.protocol.client import GetJob, JobState, JobStatus
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -66,7 +67,7 @@ from jobrunner.worker.directory import (
     open_directory,
     write_new_identity,
 )
-from jobrunner.worker.logs import AttemptLog, LogStore, keep_for_replay, log_directory
+from jobrunner.worker.logs import AttemptLog, LogStore, keep_for_replay, log_directory, replay_blobs
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import ImportFailure, Pool
 from jobrunner.worker.resources import MemoryWatch, Watched, memory_message, memory_share
@@ -106,6 +107,7 @@ class Agent:
         self._tasks: set[asyncio.Task[None]] = set()
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
         self._preparing: dict[Token, asyncio.Task[None]] = {}
+        self._has_replay_blobs: set[JobId] = set()  # Unfinished jobs whose large blobs are kept for replay.
         self._memory = MemoryWatch()
         self._actions: deque[actions.Action] = deque()  # The head is in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
@@ -129,7 +131,7 @@ class Agent:
         )  # fmt: skip
         parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
-        self._artifacts = ArtifactCache(self._directory, self._masters, self._settings)
+        self._artifacts = ArtifactCache(self._directory, self._masters, self._settings, config.cluster_dir)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
         number = config.name if self._directory.number is None else self._directory.number
@@ -336,7 +338,7 @@ class Agent:
         refusals = 0
         while True:
             try:
-                plan = await self._artifacts.plan(start.plan)
+                plan = await self._artifacts.plan(start.attempt.job, start.plan)
                 if start.kind in USER_KINDS:
                     await self._import_modules(start, plan)
                 await self._artifacts.outputs(start)
@@ -377,6 +379,8 @@ class Agent:
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job, owner = start.attempt.job, self._owners.owner(plan)
         code = await self._artifacts.blob(plan.code)
+        for blob in plan.large_blobs.values():
+            await self._artifacts.large_blob(job, blob)
         if not self._pool.has_imported(owner):
             for idle in self._idle_owners()[:-_IDLE_MAX]:
                 self._end_slots(idle)
@@ -386,7 +390,7 @@ class Agent:
             bytes_max=plan.attempt.log_bytes_max,
             tail_bytes_max=plan.attempt.tail_bytes_max,
         )
-        request = ipc.ImportModules(code, await self._artifacts.blob(start.plan), plan.attempt.import_timeout_ms)
+        request = ipc.ImportModules(code, blob_file(self._directory, start.plan), plan.attempt.import_timeout_ms)
         await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
 
     def _busy_owners(self) -> set[SlotOwner]:
@@ -505,8 +509,22 @@ class Agent:
         plan = self._artifacts.cached_plan(start.plan) if start is not None and start.kind in USER_KINDS else None
         if start is not None and plan is not None:
             files = {"plan": blob_file(self._directory, start.plan), "code": blob_file(self._directory, plan.code)}
+            large = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
+            self._has_replay_blobs |= {plan.job} if large else set()
             with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
-                keep_for_replay(self.config.cluster_dir, plan.job, **files)
+                keep_for_replay(self.config.cluster_dir, plan.job, **files, large_blobs=large)
+
+    async def _prune_replay_blobs(self, job: JobId) -> None:
+        """Delete the large blobs that were kept for replay, except those of the latest job that did not commit."""
+        with contextlib.suppress(JobrunnerError):
+            status = await self._masters.call(GetJob(job))
+            assert isinstance(status, JobStatus)
+            paths = await asyncio.to_thread(replay_blobs, self.config.cluster_dir)
+            if status.state is JobState.COMMITTED:
+                self._janitor.delete(paths.get(job, ()))
+            else:
+                kept = {job, *self._has_replay_blobs}
+                self._janitor.delete(path for other in paths.keys() - kept for path in paths[other])
 
     # --- files -------------------------------------------------------------------------------------------------------
 
@@ -524,6 +542,9 @@ class Agent:
         self._pool.forget(job)
         blobs = self._artifacts.forget(job, self._core.jobs())
         self._janitor.delete(drop_job(self._directory, job, blobs))
+        if job in self._has_replay_blobs:
+            self._has_replay_blobs.remove(job)
+            self._spawn(self._prune_replay_blobs(job))
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
         known = jobs | self._core.jobs()

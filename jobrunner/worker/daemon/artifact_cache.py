@@ -1,6 +1,7 @@
 """A cache of the artifacts that attempts need. Each artifact is fetched once for all attempts.
 
     plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
+    large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
     MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
 
 Small artifacts are piggybacked on the instruction instead.
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from jobrunner.errors import Unavailable
+from jobrunner.errors import Refused, Unavailable
 from jobrunner.ids import Hash, JobId, SessionId
 from jobrunner.planner.plan import JobPlan, blob_hash, decode_plan
 from jobrunner.protocol.worker import (
@@ -28,6 +29,7 @@ from jobrunner.protocol.worker import (
     Winners,
 )
 from jobrunner.rpc.client import MasterClient
+from jobrunner.rpc.transfer import BlobId, link_copy
 from jobrunner.runtime.ipc import Outputs
 from jobrunner.spec.settings import Settings
 from jobrunner.worker.core.attempts import outputs_here, requests_of
@@ -37,6 +39,7 @@ T = TypeVar("T")
 Key = tuple[str, ...]  # Kind and name.
 
 _FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
+_DOWNLOADS_MAX = 4  # The same for large blobs, which must not delay the plans of other jobs.
 
 
 class ArtifactCache:
@@ -45,25 +48,44 @@ class ArtifactCache:
     Methods raise MasterClient's errors, OSError on disk failure, and CorruptData.
     """
 
-    def __init__(self, directory: Directory, masters: MasterClient, settings: Settings) -> None:
+    def __init__(self, directory: Directory, masters: MasterClient, settings: Settings, cluster_dir: str) -> None:
+        self._cluster_dir = cluster_dir
         self._directory = directory
         self._masters = masters
         self._bytes_max = settings.limits.job_bytes_max
         self._plans: dict[Hash, JobPlan] = {}
         self._files: dict[Key, str] = {}  # Blob paths.
+        self._large: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
         self._outputs: dict[Key, Outputs] = {}
         self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
+        self._may_download = asyncio.Semaphore(_DOWNLOADS_MAX)
         self._fetching: dict[Key, asyncio.Task[Any]] = {}
 
     def cached_plan(self, plan: Hash) -> JobPlan | None:
         return self._plans.get(plan)
 
-    async def plan(self, plan: Hash) -> JobPlan:
-        cached = self._plans.get(plan)
-        if cached is None:
-            with open(await self.blob(plan), "rb") as file:
-                cached = self._plans.setdefault(plan, decode_plan(file.read()))
-        return cached
+    async def plan(self, job: JobId, plan: Hash) -> JobPlan:
+        if plan not in self._plans:
+            path = await self._plan_file(job, plan)
+            if plan not in self._plans:  # Another attempt may have waited for the same fetch.
+                with open(path, "rb") as file:
+                    self._plans[plan] = decode_plan(file.read())
+        return self._plans[plan]
+
+    async def _plan_file(self, job: JobId, plan: Hash) -> str:
+        """Fetch a plan. Only the masters know whether it is a large blob."""
+        try:
+            return await self.blob(plan)
+        except (Refused, Unavailable) as error:
+            try:
+                return await self.large_blob(job, plan)
+            except Refused:
+                raise error from None
+
+    async def large_blob(self, job: JobId, blob: Hash) -> str:
+        """Return the path of a large blob, fetching it if necessary."""
+        self._large.setdefault(job, set()).add(blob)
+        return await self._once(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
 
     async def blob(self, blob: Hash) -> str:
         """Return the path of a blob, fetching it if necessary."""
@@ -109,14 +131,17 @@ class ArtifactCache:
 
     def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
         """Evict a job's artifacts and return the blobs that are now unused. `running` is the jobs with attempts."""
-        dropped: set[Hash] = set()
+        dropped = self._large.pop(job, set())
         for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
         if running <= self.jobs():  # All needed blobs are known, so the rest were piggybacked but never used.
             dropped |= {Hash(name) for _, name in self._files}
-        used = {kept.code for kept in self._plans.values()} | set(self._plans)
+        used = {kept.code for kept in self._plans.values()} | set(self._plans).union(*self._large.values())
         for blob in dropped - used:
             self._files.pop(("blob", blob), None)
+            self._files.pop(("large", blob), None)
+            if fetching := self._fetching.pop(("large", blob), None):
+                fetching.cancel()
         for key in [key for key in self._outputs if key[1] == job]:
             del self._outputs[key]
         return sorted(dropped - used)
@@ -127,6 +152,13 @@ class ArtifactCache:
         async with self._may_fetch:
             data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
         return keep_blob(self._directory, blob, data)
+
+    async def _fetch_large(self, blob: BlobId) -> str:
+        path = blob_file(self._directory, blob.hash)
+        async with self._may_download:
+            if not await asyncio.to_thread(link_copy, self._cluster_dir, blob, path, verifies=True):
+                await self._masters.download_blob(blob, path)
+        return path
 
     async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> Outputs:
         page = whole = await self._masters.call(request)
@@ -153,7 +185,8 @@ class ArtifactCache:
             kept[key] = await fetch()
             return kept[key]
         finally:
-            del self._fetching[key]
+            if self._fetching.get(key) is asyncio.current_task():  # Otherwise it was cancelled and removed.
+                del self._fetching[key]
 
 
 def _key_of(request: GetMapOutputs | GetWinners) -> Key:

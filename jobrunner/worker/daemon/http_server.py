@@ -3,7 +3,7 @@
     POST /blocks                          partitions of map outputs (shuffle/files/blocks.py)
     GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
                                           a negative offset is relative to the end
-    GET /jobs/JOB/plan, /jobs/JOB/code    for `jobrunner replay`, if an attempt of the job failed on this host
+    GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of the job failed on this host
 
 The agent accepts no requests on /rpc. Instructions arrive on its outgoing connections to the masters.
 """
@@ -24,12 +24,13 @@ from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
+from jobrunner.rpc.transfer import send_file
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.blocks import PATH
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.directory import AgentConfig
-from jobrunner.worker.logs import REPLAY_FILES, STREAMS, LogRead, LogStore, read_log, read_replay_file
+from jobrunner.worker.logs import STREAMS, LogRead, LogStore, is_replay_file, read_log, replay_file
 
 # Cumulative metrics since the worker started.
 
@@ -162,7 +163,6 @@ async def _serve_replay_file(request: web.Request, cluster_dir: str) -> web.Stre
         job = parse_job_id(request.match_info["job"])
     except ValueError as error:
         return web.Response(status=400, text=f"{error}\n")
-    data = await asyncio.to_thread(read_replay_file, cluster_dir, job, name) if name in REPLAY_FILES else None
-    if data is None:
+    if not is_replay_file(name):
         return web.Response(status=404)
-    return web.Response(body=data, content_type="application/octet-stream")
+    return await send_file(request, replay_file(cluster_dir, job, name))

@@ -112,7 +112,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
         if spec and spec.reads_splits
         else []
     )
-    files = [file for file in files if plan.inputs[file].split is None]
+    files = [file for file in files if plan.inputs[file].is_external]
     if isinstance(error, InputChanged):
         changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])

@@ -1,9 +1,11 @@
 """Five hosts: `a` lacks the shared directory, and no other host reaches the worker port of `e`."""
 
+import hashlib
 import json
 import os
 import subprocess
 import uuid
+import zlib
 from collections import Counter
 from pathlib import Path
 from random import Random
@@ -19,6 +21,18 @@ REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "3"))
 POINTS = "/tmp/home"  # Each host's own directory for failpoints.
 STEPS = ("replace.moved", "publish.after", "publish.before", "cleanup.trash", "record.after", "move.one",
          "success.after", "publish.reported", "setup.after", "attempt.synced", "cleanup.after")  # fmt: skip
+
+SHIPPED_JOB = f"""
+import os, time, zlib
+from jobrunner import Job
+
+def check(line):
+    while not os.path.exists("{SHARED}/go-shipped"):
+        time.sleep(0.05)
+    yield line, zlib.crc32(open("model", "rb").read())
+
+job = Job(map=check)
+"""
 
 POST = """
 import http.client, pathlib, ssl, sys
@@ -61,6 +75,27 @@ def test_word_count_is_correct_when_leader_and_worker_are_killed(cluster: Deploy
     assert read_counts(cluster.shared / "counts") == {**counts, "HOLD": counts.get("HOLD", 0) + 1}
     assert any(one["path"] is None and "e:7200" in one["address"] + one["reason"] for one in status["excluded"])
     assert os.listdir(cluster["a"].disk / SHARED.lstrip("/")) == []
+
+
+def test_shipped_data_outlives_its_source_and_leader(cluster: Deployment) -> None:
+    """Neither the model nor the input is on the shared file system."""
+    model = os.urandom(3 << 20)
+    (cluster.client.disk / "tmp/home/model").write_bytes(model)
+    (cluster.client.disk / "tmp/home/shipped.py").write_text(SHIPPED_JOB)
+    options = f"--file model --mappers 4 --output {SHARED}/shipped --dir /etc/jobrunner"
+    job = cluster.client.run(f"seq 8 | jobrunner submit shipped.py - {options}; rm model").stdout.strip()
+    cluster.leader().kill("master")
+    cluster["d"].kill("worker")
+    (cluster.shared / "go-shipped").touch()
+
+    assert cluster.wait(job)["state"] == "committed"
+    assert read_counts(cluster.shared / "shipped") == {str(number): zlib.crc32(model) for number in range(1, 9)}
+    name = hashlib.sha256(model).hexdigest()
+
+    def is_deleted() -> bool:
+        return not any(cluster[host].run(f"find /etc/jobrunner/ -name {name}", check=False).stdout for host in "abcde")
+
+    wait_until(is_deleted, timeout_s=150, what="the deletion of the model")
 
 
 @pytest.mark.parametrize("private", ["input", "output"])

@@ -111,13 +111,14 @@ def test_empty_input_produces_one_map_without_byte_ranges() -> None:
     assert list(job.plan.splits) == [[]] and job.submit.stages[0].tasks == 1
 
 
-def test_oversized_job_is_rejected_naming_larger_part() -> None:
-    """The limit protects the masters, which keep the plan and code in memory and in the log."""
-    with pytest.raises(SpecError, match=r"limits.job_bytes_max: found .* the code is the larger part"):
+def test_log_holds_limited_code_and_only_short_plans() -> None:
+    """The limit protects the masters, which keep these blobs in memory and in the log."""
+    with pytest.raises(SpecError, match=r"limits.job_bytes_max: found code .*--set limits.job_bytes_max=N"):
         built(code=b"x" * 5_000_000)
     small = msgspec.structs.replace(Settings(), limits=LimitsSection(job_bytes_max=65_536))
-    with pytest.raises(SpecError, match=r"the plan is the larger part.*--set limits.job_bytes_max=N"):
-        built(sizes=range(1, 60_000), settings=small)
+    submit = built(sizes=range(1, 30_000), settings=small).submit
+    assert [large.hash for large in submit.large_blobs] == [submit.plan] and submit.blobs == (submit.code,)
+    assert submit.large_blobs[0].bytes > 65_536 and built().submit.large is msgspec.UNSET
 
 
 def test_too_many_tasks_are_rejected_naming_setting() -> None:

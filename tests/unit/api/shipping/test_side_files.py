@@ -1,6 +1,7 @@
 """Selection, naming and validation of the files that ship with a job."""
 
 import os
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,9 @@ from jobrunner import Job, task
 from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.api.shipping.side_files import read_side_files
 from jobrunner.errors import SpecError
+from jobrunner.planner.code_bundle import open_code
+from jobrunner.runtime.loading.side_files import files_here
+from jobrunner.storage.blobs import Spools
 from jobrunner.testing import run_inline
 
 
@@ -21,7 +25,7 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def names(*files: str) -> list[str]:
-    return [file.name for file in read_side_files(Job(map=str.split, files=files), bytes_max=1000)]
+    return [file.name for file in read_side_files(Job(map=str.split, files=files), Spools(1 << 20), bytes_max=1000)]
 
 
 def test_file_keeps_its_name_unless_renamed() -> None:
@@ -37,7 +41,7 @@ def test_file_keeps_its_name_unless_renamed() -> None:
         (["s3://bucket/a"], "allowed: local files"),
         (["data/a.txt", "./data/a.txt"], "files: found two named 'a.txt'"),
         (["data/a.txt#../x"], "allowed: a relative path without .."),
-        (["large"], r"found .*large of 9 MiB, allowed: 1000 bytes .* \(fsspec\.open\)"),
+        (["large"], r"files: .*large: found at least 9437184 bytes .*limits.job_data_bytes_max"),
     ],
 )
 def test_error_names_invalid_file(files: list[str], line: str) -> None:
@@ -46,11 +50,21 @@ def test_error_names_invalid_file(files: list[str], line: str) -> None:
         names(*files)
 
 
-def test_oversized_job_error_names_largest_files() -> None:
-    """The size is limited because the masters replicate the bundle."""
-    Path("noise").write_bytes(os.urandom(5000))
-    with pytest.raises(SpecError, match=r"ships \d+ bytes, mostly in noise of 0.0 MiB"):
-        pack_job(Job(map=str.split, files=["data", "noise"]), bytes_max=2000)
+def test_large_files_and_archives_stay_out_of_bundle() -> None:
+    """The masters replicate the bundle in their log."""
+    noise = os.urandom(100_000)
+    Path("noise").write_bytes(noise)
+    with zipfile.ZipFile("packed.zip", "w") as archive:
+        archive.write("noise")
+    spools = Spools(1 << 20)
+    bundle = pack_job(Job(map=str.split, files=["data", "noise"], archives=["packed.zip"]), spools, bytes_max=65_536)
+    os.unlink("noise")
+    with files_here(open_code(bundle).files):
+        assert Path("noise").read_bytes() == Path("packed.zip/noise").read_bytes() == noise
+        assert Path("data/a.txt").read_text() == "a" and len(bundle) < 10_000
+
+
+def test_files_must_be_a_list() -> None:
     with pytest.raises(SpecError, match="files: found 'data', allowed: a list of paths"):
         Job(map=str.split, files="data")
 

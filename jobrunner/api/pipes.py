@@ -1,0 +1,59 @@
+"""Input that can be read only once: standard input, process substitution and named pipes.
+
+It is copied to a large blob at submission, and then planned and read like any other file.
+"""
+
+import logging
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import nullcontext
+
+from jobrunner.errors import SpecError
+from jobrunner.storage.blobs import CHUNK_BYTES, Spools
+from jobrunner.storage.urls import is_local, local_path
+
+logger = logging.getLogger(__name__)
+
+_STDIN = "<stdin>"
+
+
+def pipe_name(url: str) -> str:
+    """Return the name under which a pipe is stored, or "" for any other input."""
+    if url in ("-", "/dev/stdin", "/dev/fd/0"):
+        return _STDIN
+    try:
+        mode = os.stat(local_path(url)).st_mode if is_local(url) else 0
+    except OSError:
+        return ""
+    # A descriptor may refer to a deleted file, such as a here-document.
+    return f"<{url}>" if stat.S_ISFIFO(mode) or (url.startswith("/dev/fd/") and stat.S_ISREG(mode)) else ""
+
+
+def store_pipe(url: str, spools: Spools) -> str:
+    """Read a pipe to its end, unless another input has done so, and return its name. Raises SpecError."""
+    name = pipe_name(url)
+    if name not in spools.by_name:
+        spool = spools.create(name)
+        try:
+            spool.append(_chunks(url, is_stdin=name == _STDIN))
+        except (OSError, ValueError) as error:  # A closed stream raises ValueError.
+            raise SpecError(f"input: {name} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+        spool.finish()
+    return name
+
+
+def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:
+    if is_stdin and not hasattr(sys.stdin, "buffer"):
+        raise SpecError(f"input: found {url}, but this program has no standard input; pass a list as items=")
+    with nullcontext(sys.stdin.buffer) if is_stdin else open(local_path(url), "rb") as stream:
+        if stream.isatty():
+            logger.warning("reading the input from the terminal; end it with Ctrl-D")
+        while True:
+            chunk = stream.read(CHUNK_BYTES)
+            if chunk is None:  # Otherwise the input would silently end here.
+                raise OSError("it is in non-blocking mode; pipe it through cat")
+            yield chunk
+            if not chunk or (stream.isatty() and len(chunk) < CHUNK_BYTES):  # A terminal reports EOF only once.
+                return

@@ -1,0 +1,283 @@
+"""A master's store of large blobs: a job's items, standard input, large files and long plan. They bypass the log.
+
+    master-N/blobs/JOB/HASH
+
+    POST /blobs/JOB/HASH                   store the body
+    POST /blobs/JOB/HASH/replicate         have a majority of the voters store this master's copy; 202 until they do
+    POST /blobs/JOB/HASH/copy?bytes=N      fetch a copy from another master; 202 until it is stored
+    GET  /blobs/JOB/HASH
+
+A client uploads each blob to one master, and submits the job once the blob is durable on a majority. The log holds only
+the hashes. Each master then compares its files with its state: it fetches the missing blobs of active jobs, and deletes
+those of jobs that were cleaned up or never submitted. Jobs share no blobs, so deletion cannot race with submission.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import shutil
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.errors import CorruptData, JobrunnerError, Refused, Unavailable
+from jobrunner.files import TEMPORARY, RealFiles, make_directories, remove_tree
+from jobrunner.ids import Hash, JobId, parse_job_id
+from jobrunner.master.config import MasterConfig
+from jobrunner.master.state.model import MasterState
+from jobrunner.raft.core.messages import Member
+from jobrunner.rpc.dialing import HttpSession
+from jobrunner.rpc.server import HttpHandler, RpcServer
+from jobrunner.rpc.transfer import DIRECTORY, HASH, BlobId, download, link_copy, post, receive, send_file
+
+logger = logging.getLogger(__name__)
+
+ORPHAN_S = 600.0  # The blobs of a job that is not submitted are deleted after this long without a request.
+
+_SWEEP_S = 1.0
+_RETRY_MAX_S = 60.0  # The delay after a failed copy starts at 1 s, and doubles up to this limit.
+_POLL_S = 2.0  # A request for a copy waits this long before it is answered with 202.
+_TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
+_COPIES_MAX = 4  # Concurrent downloads from other masters.
+_RESERVE_BYTES = (64 << 20, 1 << 30)  # A blob must leave its own size free for the log, within these bounds.
+_TOO_LARGE, _NO_SPACE = 413, 507
+
+
+class _Failures(msgspec.Struct, frozen=True):
+    """The failed copies of one blob."""
+
+    count: int
+    at: float  # This and `error` describe the last one.
+    error: BaseException
+
+
+class LargeBlobs:
+    """The store and its HTTP handlers. `state` returns None while this master may be far behind the leader."""
+
+    def __init__(
+        self,
+        config: MasterConfig,
+        http: HttpSession,
+        *,
+        state: Callable[[], MasterState | None],
+        voters: Callable[[], Sequence[Member]],
+    ) -> None:
+        self._config, self._http, self._state, self._voters = config, http, state, voters
+        self._root = os.path.join(config.directory, DIRECTORY)
+        self._used_at: dict[JobId, float] = {}  # For each job that has a directory.
+        self._held: set[BlobId] = set()
+        self._copies: dict[BlobId, asyncio.Task[None]] = {}
+        self._failures: dict[BlobId, _Failures] = {}
+        self._may_copy = asyncio.Semaphore(_COPIES_MAX)
+        self._transfers = 0
+        self._receiving: list[tuple[JobId, int]] = []  # With the size, for which space is reserved.
+        for job in os.listdir(self._root) if os.path.isdir(self._root) else ():
+            self._adopt(JobId(job))
+
+    def add_routes(self, server: RpcServer) -> None:
+        server.add_get("/blobs/{job}/{hash}", self._handler(self._get))
+        server.add_post("/blobs/{job}/{hash}", self._handler(self._upload))
+        server.add_post("/blobs/{job}/{hash}/replicate", self._handler(self._replicate))
+        server.add_post("/blobs/{job}/{hash}/copy", self._handler(self._copy))
+
+    async def run(self) -> None:
+        """Keep the files in line with the state, until cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(_SWEEP_S)
+                await self.sweep(time.monotonic())
+        finally:
+            for task in self._copies.values():
+                task.cancel()
+
+    async def sweep(self, now: float) -> None:
+        """Start fetching the missing blobs of active jobs, and delete the blobs that no job needs."""
+        state = self._state()
+        if state is None:
+            self._used_at = dict.fromkeys(self._used_at, now)
+            return
+        for job, record in state.active.items():
+            for large in record.submit.large_blobs:
+                blob = BlobId(job, large.hash)
+                if blob not in self._held and not self._is_backing_off(blob, now):
+                    self._start_copy(blob, large.bytes)
+        self._used_at |= {job: now for job, _ in self._receiving}
+        for job in list(self._used_at):
+            if job not in state.active and (job in state.jobs or now - self._used_at[job] > ORPHAN_S):
+                await self._delete(job)
+
+    # --- requests ----------------------------------------------------------------------------------------------------
+
+    def _handler(self, handle: Callable[[web.Request, BlobId], Awaitable[web.StreamResponse]]) -> HttpHandler:
+        async def checked(request: web.Request) -> web.StreamResponse:
+            try:
+                blob = BlobId(parse_job_id(request.match_info["job"]), Hash(request.match_info["hash"]))
+            except ValueError as error:
+                return web.Response(status=400, text=f"{error}\n")
+            if not HASH.fullmatch(blob.hash):
+                return web.Response(status=400, text="a blob's name is its SHA-256 hash\n")
+            if blob.job in self._used_at:
+                self._used_at[blob.job] = time.monotonic()
+            try:
+                return await handle(request, blob)
+            except Refused as error:
+                return web.Response(status=error.fields.get("status", 400), text=f"{error}\n")
+            except (Unavailable, CorruptData) as error:
+                return web.Response(status=503, text=f"{error}\n")
+
+        return checked
+
+    async def _get(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
+        with self._transfer():
+            return await send_file(request, self._path(blob))
+
+    async def _upload(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
+        size = request.content_length or 0
+        with self._transfer():
+            await self._store(blob, size, lambda path: receive(request.content, size, blob.hash, path, is_durable=True))
+        return web.Response()
+
+    async def _copy(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
+        size = request.query.get("bytes", "")
+        if not (size.isascii() and size.isdecimal() and len(size) < 19):
+            raise Refused("bytes: allowed: the size of the blob")
+        if blob not in self._held:
+            if self._is_backing_off(blob, time.monotonic()):
+                raise self._failures[blob].error.with_traceback(None)
+            done, _ = await asyncio.wait([self._start_copy(blob, int(size))], timeout=_POLL_S)
+            for task in done:
+                if task.cancelled():
+                    raise Unavailable("the copy was cancelled")
+                task.result()
+        return web.Response(status=200 if blob in self._held else 202)
+
+    async def _replicate(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
+        try:
+            route = f"{blob.route}/copy?bytes={os.path.getsize(self._path(blob))}"
+        except OSError:
+            return web.Response(status=404)
+        voters = self._voters()
+        majority, errors = len(voters) // 2 + 1, list[JobrunnerError]()
+        calls = [asyncio.create_task(post(self._http, one.address, route)) for one in self._others()]
+        statuses = [200] * (len(voters) - len(calls))
+        try:
+            for call in asyncio.as_completed(calls):
+                try:
+                    statuses.append(await call)
+                except JobrunnerError as error:
+                    errors.append(error)
+                if len(statuses) >= majority and (statuses.count(200) >= majority or statuses[-1] == 202):
+                    break  # Do not wait for an unresponsive master. A copy continues without its request.
+        finally:
+            for task in calls:
+                task.cancel()
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        if len(statuses) >= majority:
+            return web.Response(status=200 if statuses.count(200) >= majority else 202)
+        text = f"no majority of the masters can store the job's data: {'; '.join(map(str, errors))}"
+        refusals = sum(error.fields.get("status") in (_TOO_LARGE, _NO_SPACE) for error in errors)
+        raise Refused(text, status=_NO_SPACE) if refusals and len(voters) - refusals < majority else Unavailable(text)
+
+    @contextlib.contextmanager
+    def _transfer(self) -> Iterator[None]:
+        if self._transfers >= _TRANSFERS_MAX:
+            raise Unavailable(f"{_TRANSFERS_MAX} blobs are already being transferred")
+        self._transfers += 1
+        try:
+            yield
+        finally:
+            self._transfers -= 1
+
+    # --- copies from other masters -----------------------------------------------------------------------------------
+
+    def _others(self) -> list[Member]:
+        return [one for one in self._voters() if one.id != self._config.member]
+
+    def _is_backing_off(self, blob: BlobId, now: float) -> bool:
+        failed = self._failures.get(blob)
+        return failed is not None and now < failed.at + min(_RETRY_MAX_S, 2 ** min(failed.count - 1, 16))
+
+    def _start_copy(self, blob: BlobId, size: int) -> "asyncio.Task[None]":
+        def finished(task: "asyncio.Task[None]") -> None:
+            del self._copies[blob]
+            if not task.cancelled() and (error := task.exception()) and blob.job in self._used_at:
+                count = self._failures[blob].count if blob in self._failures else 0
+                if not count:
+                    logger.warning("job %s: cannot copy blob %s: %s", blob.job, blob.hash[:12], error)
+                self._failures[blob] = _Failures(count + 1, time.monotonic(), error)
+
+        if blob not in self._copies:
+            self._used_at.setdefault(blob.job, time.monotonic())
+            self._copies[blob] = asyncio.create_task(self._fetch(blob, size))
+            self._copies[blob].add_done_callback(finished)
+        return self._copies[blob]
+
+    async def _fetch(self, blob: BlobId, size: int) -> None:
+        async def link(path: str) -> None:
+            if not await asyncio.to_thread(link_copy, str(self._config.directory.parent), blob, path, verifies=False):
+                raise Unavailable("no master on this file system has the blob")
+
+        async def fetch(path: str) -> None:
+            addresses = random.sample([one.address for one in self._others()], len(self._others()))
+            await download(self._http, addresses, blob, path, bytes_max=size, is_durable=True)
+
+        try:
+            await self._store(blob, 0, link)
+        except Unavailable:
+            async with self._may_copy:
+                await self._store(blob, size, fetch)
+
+    # --- files -------------------------------------------------------------------------------------------------------
+
+    def _path(self, blob: BlobId) -> str:
+        return os.path.join(self._root, blob.job, blob.hash)
+
+    def _adopt(self, job: JobId) -> None:
+        """Take over the files that an earlier process stored for a job."""
+        self._used_at[job] = time.monotonic()
+        for _, _, names in os.walk(os.path.join(self._root, job)):
+            for name in names:
+                if name.endswith(TEMPORARY):
+                    remove_tree(os.path.join(self._root, job, name))
+                else:
+                    self._held.add(BlobId(job, Hash(name)))
+
+    async def _store(self, blob: BlobId, size: int, write: Callable[[str], Awaitable[None]]) -> None:
+        """Store a blob durably with `write(path)`. Raises Refused if it does not fit, and propagates other errors."""
+        if size > (bytes_max := self._config.settings.limits.job_data_bytes_max):
+            raise Refused(f"a blob of {size} bytes: limits.job_data_bytes_max is {bytes_max}", status=_TOO_LARGE)
+        directory = os.path.join(self._root, blob.job)
+        self._used_at[blob.job] = time.monotonic()
+        self._receiving.append((blob.job, size))
+        try:
+            await asyncio.to_thread(self._make_room, directory, size, sum(size for _, size in self._receiving))
+            await write(self._path(blob))
+            for parent in (directory, self._root, str(self._config.directory)):
+                await asyncio.to_thread(RealFiles(waits=False).sync_dir, parent)
+        except OSError as error:
+            raise Refused(f"cannot store a blob in {self._root}: {error.strerror}", status=_NO_SPACE) from error
+        finally:
+            self._receiving.remove((blob.job, size))
+        self._used_at[blob.job] = time.monotonic()
+        self._held.add(blob)
+
+    def _make_room(self, directory: str, size: int, pending_bytes: int) -> None:
+        """Create a job's directory. Raises Refused if the pending blobs could make the log run out of space."""
+        needed = pending_bytes + min(max(size, _RESERVE_BYTES[0]), _RESERVE_BYTES[1])
+        if size and (free := shutil.disk_usage(self._config.directory).free) < needed:
+            found = f"{self._config.directory} has {free >> 20} MiB free"
+            raise Refused(f"{found}, but the job's data and the log need {needed >> 20} MiB", status=_NO_SPACE)
+        make_directories(directory, levels=2)
+
+    async def _delete(self, job: JobId) -> None:
+        for blob, task in self._copies.items():
+            if blob.job == job:
+                task.cancel()
+        self._held = {blob for blob in self._held if blob.job != job}
+        self._failures = {blob: failed for blob, failed in self._failures.items() if blob.job != job}
+        if await asyncio.to_thread(remove_tree, os.path.join(self._root, job)):
+            del self._used_at[job]

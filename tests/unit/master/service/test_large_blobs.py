@@ -1,0 +1,169 @@
+"""Large blobs on three masters with separate disks and real sockets."""
+
+import asyncio
+import contextlib
+import hashlib
+import io
+import os
+import shutil
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from jobrunner.errors import CorruptData, Denied, Refused, Unavailable
+from jobrunner.ids import Hash, MemberId, job_id_from_number
+from jobrunner.master.config import MasterConfig
+from jobrunner.master.service.large_blobs import ORPHAN_S, LargeBlobs
+from jobrunner.protocol.client import LargeBlob
+from jobrunner.raft.core.messages import Member
+from jobrunner.rpc.client import MasterClient
+from jobrunner.rpc.dialing import new_session
+from jobrunner.rpc.server import RpcServer
+from jobrunner.rpc.transfer import BlobId, download, post
+from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, Recorder, decode, run, until
+
+DATA = os.urandom(1_200_000)
+JOB = job_id_from_number(1)
+BLOB = BlobId(JOB, Hash(hashlib.sha256(DATA).hexdigest()))
+LIMITED = replace(SETTINGS, limits=replace(SETTINGS.limits, job_data_bytes_max=2_000_000))
+
+
+class Masters:
+    """Three stores that see the same state."""
+
+    def __init__(self, home: Path) -> None:
+        self.home, self.http = home, new_session(TOKEN)
+        self.state: Any = SimpleNamespace(active={}, jobs={})
+        self.voters: list[Member] = []
+        self.servers: list[RpcServer] = []
+        self.stores: list[LargeBlobs] = []
+        self.client: MasterClient
+
+    def store(self, number: int) -> LargeBlobs:
+        directory = self.home / f"host-{number}/master-{number}"
+        directory.mkdir(parents=True, exist_ok=True)
+        config = MasterConfig(CLUSTER, TOKEN, directory, number, MemberId(str(number) * 32), {}, LIMITED)
+        return LargeBlobs(config, self.http, state=lambda: self.state, voters=lambda: self.voters)
+
+    def copies(self) -> list[Path]:
+        return sorted(self.home.glob(f"*/*/blobs/{JOB}/{BLOB.hash}"))
+
+    async def upload(self, data: bytes = DATA) -> None:
+        await self.client.upload_blob(BLOB, io.BytesIO(data), len(data))
+
+    async def sweep(self, later_s: float = 0) -> None:
+        for store in self.stores:
+            await store.sweep(time.monotonic() + later_s)
+
+    def submit(self) -> None:
+        record = SimpleNamespace(submit=SimpleNamespace(large_blobs=[LargeBlob(BLOB.hash, len(DATA))]))
+        self.state.active[JOB] = self.state.jobs[JOB] = record
+
+
+@contextlib.asynccontextmanager
+async def started(home: Path) -> AsyncIterator[Masters]:
+    masters = Masters(home)
+    for number in range(3):
+        server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=LIMITED, handler=Recorder())
+        masters.servers.append(server)
+        masters.stores.append(masters.store(number))
+        masters.stores[-1].add_routes(server)
+        masters.voters.append(Member(MemberId(str(number) * 32), number, await server.start()))
+    addresses = [one.address for one in masters.voters]
+    impatient = replace(LIMITED, limits=replace(LIMITED.limits, connect_timeout_ms=100))
+    masters.client = MasterClient(
+        addresses, cluster_id=CLUSTER, cluster_token=TOKEN, role="client", decode=decode, settings=impatient
+    )
+    await until(lambda: len(masters.client.connected) == 3)
+    try:
+        yield masters
+    finally:
+        await masters.client.close()
+        await asyncio.gather(*(server.stop() for server in masters.servers), masters.http.close())
+
+
+def with_masters(test: Callable[[Masters], Awaitable[None]]) -> Callable[[Path], None]:
+    def run_test(tmp_path: Path) -> None:
+        async def main() -> None:
+            async with started(tmp_path) as masters:
+                await test(masters)
+
+        run(main)
+
+    return run_test
+
+
+@with_masters
+async def test_upload_needs_majority_and_third_master_catches_up(masters: Masters) -> None:
+    await masters.servers[2].stop()
+    await masters.upload()
+    assert [path.read_bytes() for path in masters.copies()] == [DATA] * 2
+    await masters.servers[0].stop()
+    with pytest.raises(Unavailable):
+        await masters.upload()
+    masters.submit()
+    await masters.sweep(2 * ORPHAN_S)
+    await until(lambda: len(masters.copies()) == 3)
+    del masters.state.active[JOB]
+    await until(lambda: not masters.stores[2]._copies)
+    await masters.sweep()
+    assert not list(masters.home.glob("*/*/blobs/*"))
+
+
+@with_masters
+async def test_download_skips_damaged_copies(masters: Masters) -> None:
+    await masters.upload()
+    await until(lambda: len(masters.copies()) == 3)
+    addresses, target = [one.address for one in masters.voters], masters.home / "fetched"
+    first, second, third = masters.copies()
+    first.write_bytes(DATA[:-1])
+    second.unlink()
+    await download(masters.http, addresses, BLOB, str(target), bytes_max=len(DATA), is_durable=False)
+    assert target.read_bytes() == DATA
+    target.unlink()
+    third.write_bytes(DATA[::-1])
+    with pytest.raises(CorruptData):
+        await download(masters.http, addresses, BLOB, str(target), bytes_max=len(DATA), is_durable=False)
+    assert not list(masters.home.glob("fetched*"))
+
+
+@with_masters
+async def test_orphans_expire_only_while_state_is_current(masters: Masters) -> None:
+    await masters.upload()
+    await until(lambda: len(masters.copies()) == 3 and not any(store._copies for store in masters.stores))
+    partial = masters.copies()[0].with_suffix(".1.tmp")
+    partial.touch()
+    masters.stores[0] = masters.store(0)  # A restart.
+    assert not partial.exists()
+    state, masters.state = masters.state, None
+    await masters.sweep(2 * ORPHAN_S)
+    masters.state = state
+    await masters.sweep(2.5 * ORPHAN_S)
+    assert len(masters.copies()) == 3
+    await masters.sweep(4 * ORPHAN_S)
+    assert not masters.copies()
+
+
+@with_masters
+async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
+    address = masters.voters[0].address
+    with pytest.raises(Refused, match="job_data_bytes_max"):
+        await masters.upload(DATA * 2)
+    with pytest.raises(Unavailable, match="does not match its hash"):
+        await post(masters.http, address, BLOB.route, io.BytesIO(b"other"), 5)
+    with pytest.raises(Refused, match="SHA-256"):
+        await post(masters.http, address, f"/blobs/{JOB}/member.json", io.BytesIO(b"other"), 5)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10 << 20))
+        with pytest.raises(Refused, match="has 10 MiB free"):
+            await masters.upload()
+    stranger = new_session("wrong")
+    with pytest.raises(Denied):
+        await post(stranger, address, f"{BLOB.route}/replicate")
+    await stranger.close()
+    assert not [path for path in masters.home.rglob("*") if path.is_file()]
