@@ -51,13 +51,13 @@ if TYPE_CHECKING:
     from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
     from jobrunner.formats.jsonl import JsonLines
     from jobrunner.formats.orc import Orc
-    from jobrunner.formats.outputs import OutputFormat, RecordWriter
+    from jobrunner.formats.outputs import OutputFormat, RecordWriter, RowWriter
     from jobrunner.formats.parquet import Parquet
     from jobrunner.formats.sequence import SequenceFile
     from jobrunner.formats.text import Text
     from jobrunner.formats.warc import Warc
     from jobrunner.formats.whole_files import File, Files
-    from jobrunner.functions.context import counter, param, task
+    from jobrunner.functions.context import counter, named_output, param, task
     from jobrunner.functions.decorators import batch, whole_split
     from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
     from jobrunner.functions.total_order import TotalOrder
@@ -70,9 +70,9 @@ __all__ = [
     "Csv", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Input", "InputFormat",
     "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy",
     "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet",
-    "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "SequenceFile", "SpecError", "Step", "Sum",
-    "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "batch", "count_words",
-    "counter", "open_output", "param", "split_words", "task", "whole_split",
+    "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "SequenceFile", "SpecError",
+    "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "batch",
+    "count_words", "counter", "named_output", "open_output", "param", "split_words", "task", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -101,13 +101,13 @@ _HOMES = {
     ),
     "jobrunner.formats.jsonl": ("JsonLines",),
     "jobrunner.formats.orc": ("Orc",),
-    "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter"),
+    "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
     "jobrunner.formats.parquet": ("Parquet",),
     "jobrunner.formats.sequence": ("SequenceFile",),
     "jobrunner.formats.text": ("Text",),
     "jobrunner.formats.warc": ("Warc",),
     "jobrunner.formats.whole_files": ("File", "Files"),
-    "jobrunner.functions.context": ("counter", "param", "task"),
+    "jobrunner.functions.context": ("counter", "named_output", "param", "task"),
     "jobrunner.words": ("count_words", "split_words"),
 }  # fmt: skip
 _HOME = {name: module for module, names in _HOMES.items() for name in names}

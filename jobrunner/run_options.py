@@ -190,8 +190,12 @@ class JobOptions(TypedDict, total=False):
         Option(_PARAMS, "Job parameters, which functions read as strings with param(NAME).", flag="--param"),
     ]
     if_exists: Annotated[
-        Literal["error", "replace"],
-        Option(choice("error", "replace"), "Reject an existing output, or replace that of an earlier job.", "error"),
+        Literal["error", "replace", "replace-all"],
+        Option(
+            choice("error", "replace", "replace-all"),
+            "Reject an existing output, or replace that of an earlier job. Only replace-all may drop partitions.",
+            "error",
+        ),
     ]
     job_id: Annotated[
         str | None, Option(_JOB_ID, "Job id, as j-... or a UUID. Resubmitting with the same id is idempotent.")

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal, InvalidOperation
 from os import PathLike
@@ -17,9 +17,9 @@ from jobrunner.formats.registry import input_format, output_format
 from jobrunner.formats.text import Text
 from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split
 from jobrunner.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, CallLimits
-from jobrunner.functions.reducers import BuiltinReducer, Count, First, Max, Min, Sum
+from jobrunner.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
-from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
+from jobrunner.protocol.values import MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES, ResourceRequest
 from jobrunner.run_options import Urls
 from jobrunner.words import WordCounter
 
@@ -93,6 +93,8 @@ class Step:
     Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
     which may yield pairs. Its `setup_slot` method runs once in each process, and the attributes that it assigns are set
     on the object of every task. `map` may be async; its results keep the order of the input.
+
+    The job's last function may yield rows instead of pairs: dicts, dataclasses or pydantic models.
 
     Raises SpecError if an argument is invalid or the arguments are incompatible.
     """
@@ -189,6 +191,7 @@ class JobDefinition:
     sort_values: bool = False
     input_format: InputFormat | str = "text"
     output_format: OutputFormat | str = "text"
+    outputs: Mapping[str, OutputFormat | str] = field(default_factory=dict, hash=False)
     steps: Sequence[Step] = ()
     inputs: Sequence[Input] = ()
     files: Sequence[str | PathLike[str]] = ()
@@ -241,6 +244,27 @@ class JobDefinition:
         if self.on_error != "fail" and any(is_batch(function) or takes_split(function) for function in maps):
             reason = "because a map function takes many records at once"
             raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail', {reason}")
+        self._check_outputs()
+
+    def _check_outputs(self) -> None:
+        last, reason = self.chain[-1].reduce, output_format(self.output_format).rows_required()
+        if reason and not self._graph and isinstance(last, BuiltinReducer | Each):
+            fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
+            raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
+        if not isinstance(self.outputs, Mapping):
+            raise _invalid("outputs", self.outputs, 'a dict of names and formats, such as {"rejects": "jsonl"}')
+        taken = {MAIN_OUTPUT, *(stage.output for stage in self._graph)}
+        for name, format in self.named_outputs.items():
+            if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in taken:
+                raise _invalid("outputs", name, f"names other than {MAIN_OUTPUT!r}, of {OUTPUT_NAMES}")
+            if not format.writes_rows():
+                found = f"{name!r} with the format {type(format).__name__}, which writes only pairs"
+                raise SpecError(f'outputs: found {found}, allowed: a format for rows, such as "jsonl" or "parquet"')
+
+    @property
+    def named_outputs(self) -> dict[str, OutputFormat]:
+        """The `outputs` with their formats resolved."""
+        return {name: output_format(format) for name, format in self.outputs.items()}
 
     def _check_limits(self) -> None:
         maps = self._maps()

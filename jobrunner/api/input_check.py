@@ -9,6 +9,7 @@ import logging
 import os
 import re
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -18,18 +19,20 @@ from msgspec.structs import replace
 
 from jobrunner.checksum import crc32
 from jobrunner.commit.directory.paths import SUCCESS
-from jobrunner.commit.manifest import Part, decode_manifest
+from jobrunner.commit.manifest import Manifest, Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.formats.encoding import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
 from jobrunner.formats.lines import LineFormat
 from jobrunner.formats.registry import is_built_in
+from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import Spools
 from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_exactly, stat_input
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
-from jobrunner.storage.urls import is_local, shown_url
+from jobrunner.storage.partition_columns import partition_types
+from jobrunner.storage.urls import is_http, is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
@@ -167,7 +170,9 @@ class _Finding(msgspec.Struct, frozen=True):
 
 
 def check_directories(listing: Listing, *, refuses: bool) -> Listing:
-    """Check the input directories and return the listing, extended by parts that only a manifest lists.
+    """Check the input directories and return the listing, adjusted to the manifests of jobrunner outputs.
+
+    That adds parts that only a manifest lists and the types of partition columns, and removes named outputs.
 
     Problems raise SpecError if `refuses` is true and are logged otherwise. Individually named files only cause
     warnings, unless they cover their whole directories: a shell then probably expanded a glob, so they are treated as
@@ -188,10 +193,16 @@ def check_directories(listing: Listing, *, refuses: bool) -> Listing:
         logger.warning("input %s", text)
     if len(warnings) > _WARNINGS_MAX:
         logger.warning("input: %d more warnings about directories", len(warnings) - _WARNINGS_MAX)
-    if not (kept := [file for _, some in results for file in some]):
+    kept = [file for _, some in results for file in some]
+    if not (kept or checker.skipped or checker.partition_types):
         return listing
     files = {(file.source, file.url, file.link): file for file in (*listing.files, *kept)}
-    return Listing(tuple(sorted(files.values(), key=lambda file: file.source)))
+    read = (
+        replace(file, partition_types=types) if (types := checker.partition_types.get(file.url)) else file
+        for file in files.values()
+        if not file.url.startswith(tuple(checker.skipped.get(file.source, ())))
+    )
+    return Listing(tuple(sorted(read, key=lambda file: file.source)))
 
 
 def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
@@ -214,6 +225,9 @@ class _Checker:
         known = {one.url: one.names for one in listing.directories if one.names is not None}
         self._names = cache(lambda url: known[url] if url in known else list_names(url))
         self._files = cache(lambda: {file.url: file for file in listing.files})
+        self._visits = cache(lambda: Counter((one.source, one.url) for one in listing.directories))
+        self.skipped: dict[int, list[str]] = {}  # By source, the directories of named outputs, with a trailing slash.
+        self.partition_types: dict[str, tuple[tuple[str, str], ...]] = {}  # By the URL of a part.
 
     def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
         """Treat individually named files as a glob if there are several and they cover their directories."""
@@ -237,6 +251,8 @@ class _Checker:
             findings += _unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
                 findings += self._output(directory, names, kept)
+            elif directory.has_input and any("=" in name for name in names):
+                self._find_partition_types(directory.url, is_root="success" in markers)
         except OSError as error:
             findings = [_Finding(shown_url(f"{directory.url} could not be checked: {error}"), is_certain=False)]
         return [replace(one, is_certain=False) for one in findings] if directory.named else findings, kept
@@ -264,24 +280,53 @@ class _Checker:
             if _OUR_MANIFEST.match(data):
                 yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
             return
-        if manifest.named_parts:
-            outputs = ", ".join(dict.fromkeys(part.output for part in manifest.all_parts))
-            yield _Finding(f"{shown} holds several outputs ({outputs}): use one of them, such as {shown}/main")
-            return
+        self._note_partition_types(url, manifest)
         visible = {name for name in names if not is_hidden(name)}
-        listed = {part.name for part in manifest.parts}
-        wanted = directory.named or set(fnmatch.filter(visible | listed, directory.pattern))
-        parts = [part for part in manifest.parts if part.name in wanted]
+        listed = {part.name.partition("/")[0] for part in manifest.all_parts}
+        listed |= set(manifest.outputs) if len(manifest.outputs) > 1 else set()
+        wanted = set(directory.named or fnmatch.filter(visible | listed, directory.pattern))
+        if directory.pattern == "*":
+            wanted -= self._skip_named_outputs(directory, manifest)
+        parts = [part for part in manifest.all_parts if part.name.partition("/")[0] in wanted]
         files = self._part_files(url, parts)
-        kept += (replace(files[one.name], source=directory.source) for one in parts if one.path and one.name in files)
+        for part in (part for part in parts if part.path and part.name in files):
+            link = f"{url}/{part.name}" if "=" in part.name else ""
+            kept.append(replace(files[part.name], source=directory.source, link=link))
         wrong = [*_compare_parts(url, parts, files)]
         wrong += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
+        if any("/" in part.name for part in parts):
+            below = (file.removeprefix(f"{url}/") for file in self._files() if file.startswith(f"{url}/"))
+            nested = wanted & listed
+            wrong += (f"{one} is not listed" for one in below if one.partition("/")[0] in nested and one not in files)
         if wrong:
             more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
             yield _Finding(
                 f"{shown} disagrees with its manifest {SUCCESS} ({wrong[0]}{more}): restore the output, or run its "
                 f"job again; delete {SUCCESS} if the change is intended"
             )
+
+    def _skip_named_outputs(self, directory: InputDirectory, manifest: Manifest) -> set[str]:
+        """Exclude the outputs other than the main one, unless the input also names them, and return their names."""
+        url, visits = directory.url, self._visits()
+        times = max(1, visits[directory.source, url]) if directory.names is not None else 1
+        names = {name for name in manifest.outputs[1:] if visits[directory.source, f"{url}/{name}"] <= times}
+        if names:
+            self.skipped.setdefault(directory.source, []).extend(f"{url}/{name}/" for name in names)
+        return names
+
+    def _find_partition_types(self, url: str, *, is_root: bool) -> None:
+        """Look for the manifest of a directory of partitions: its own, or its parent's if it is a named output."""
+        parent, _, name = url.rpartition("/")
+        if is_root or (OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url)):
+            root = url if is_root else parent
+            with contextlib.suppress(OSError, CorruptData), open_input(f"{root}/{SUCCESS}") as file:
+                self._note_partition_types(root, decode_manifest(file.read(), where=root))
+
+    def _note_partition_types(self, url: str, manifest: Manifest) -> None:
+        columns = {schema.output: manifest.columns_of(schema.output) or {} for schema in manifest.row_schemas}
+        for part in manifest.all_parts:
+            if types := partition_types(part.name, columns.get(part.output, {})):
+                self.partition_types[f"{url}/{part.path or part.name}"] = tuple(types.items())
 
     def _is_read(self, url: str) -> bool:
         """Return True if the input includes this file, or any file under this directory."""

@@ -28,7 +28,10 @@ class Job(JobDefinition):
                    JsonLines, Parquet, Avro, Orc, Arrow, Warc and SequenceFile. For other data, subclass
                    FileInputFormat or InputFormat.
     output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", or an instance of
-                   a subclass of OutputFormat.
+                   a subclass of OutputFormat. If the last function yields rows instead of pairs, their fields become
+                   the columns of "parquet", "arrow", "csv" or "jsonl". See also Parquet(schema=..., partition_by=...).
+    outputs:       Further outputs by name, such as {"rejects": "jsonl"}, which functions write with `named_output`.
+                   Each is a subdirectory of the output, and the job's own result is then in `main/`.
     steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
                    previous one; each of its tasks reads one part, in key order.
     inputs:        A list of Input: fixed inputs, each with its own format or map function.

@@ -90,6 +90,7 @@ class JobRequest(msgspec.Struct, frozen=True):
     job_id: JobId
     command: str  # Displayed by `status`.
     items: Input | None = None  # The option `items`, which replaces the job's own input.
+    is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
 
     def applied_to(self, job: JobDefinition) -> JobDefinition:
         """Return the job as this run executes it."""
@@ -232,6 +233,8 @@ def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
             "more_inputs": tuple(InputSpec(*one) for one in more),
             "on_error": job.on_error,
             "output_format": output_format(job.output_format),
+            "named_outputs": job.named_outputs,
+            "is_printed": request.is_printed,
         }
     )
 
@@ -252,7 +255,28 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
         parse_external_lock(settings.output.external_lock)
     inputs = tuple(chain.from_iterable(_file_urls(spec)))
     committer = choose_committer(spec.output, settings.output.commit)
-    return committer.validate(OutputRequest(spec.output, spec.if_exists, inputs))
+    target = committer.validate(OutputRequest(spec.output, spec.if_exists, inputs))
+    if spec.if_exists == "replace":
+        _check_partitioning(spec, target.url)
+    return target
+
+
+def _check_partitioning(spec: "JobSpec", url: str) -> None:
+    """Refuse to replace partitions that the job cannot write again. The publisher checks their values."""
+    from jobrunner.commit.directory.paths import SUCCESS
+    from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
+    from jobrunner.storage.filesystem import open_input
+    from jobrunner.storage.partition_columns import path_columns
+
+    try:
+        with open_input(f"{url}/{SUCCESS}") as file:
+            old = partitions_of((part.output, part.name) for part in decode_manifest(file.read(), where=url).files)
+    except (OSError, JobrunnerError):  # There is no output, or not one of a committer that writes a manifest.
+        return
+    formats = {one.output: one.output_format or spec.output_format for one in spec.stages if one.output}
+    columns = {name: list(format.partitioning()) for name, format in (formats | spec.named_outputs).items()}
+    if dropped := [name for (output, key), name in old.items() if list(path_columns(key)) != columns.get(output)]:
+        raise SpecError(f"output: {describe_dropped(shown_url(url), dropped)}")
 
 
 def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
@@ -309,12 +333,15 @@ def _total_bytes(listing: "Listing") -> int:
 def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, slots: Callable[[], int]) -> Settings:
     """Increase the split size for batch functions with a built-in reducer, as long as each slot gets several splits.
 
-    Such jobs read quickly, and larger splits combine more rows, which reduces the data written and merged. An explicit
-    `input.split_bytes` is left unchanged.
+    Such jobs read quickly, and larger splits combine more rows, which reduces the data written and merged. The same is
+    done if the maps write partitions, since each may write a file to all of them. An explicit `input.split_bytes` is
+    left unchanged.
     """
     size = settings.input.split_bytes
     batches = all(is_batch(source.map) for source in job.sources)
-    if size != InputSection().split_bytes or not (batches and isinstance(job.first.reduce, BuiltinReducer)):
+    writes_partitions = len(job.stages) == 1 and bool(output_format(job.output_format).partitioning())
+    combines = batches and isinstance(job.first.reduce, BuiltinReducer)
+    if size != InputSection().split_bytes or not (combines or writes_partitions):
         return settings
     size_max, slot_count = size * _SPLIT_FACTOR_MAX, 0
     while size < size_max and input_bytes > 2 * size * (_SPLITS_PER_SLOT - 1):

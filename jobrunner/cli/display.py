@@ -256,8 +256,22 @@ class UserOutput:
                     return
 
 
+def reading_hint(url: str, format: OutputFormat) -> str:
+    """Return an expression that reads the main output at `url` with another program, or ""."""
+    if not (hint := format.reading_hint(f"{url}/part-*")):  # The glob excludes _SUCCESS.
+        return ""
+    from jobrunner.commit.reader import open_output
+
+    try:
+        output = open_output(url)
+    except JobrunnerError:  # Only the workers may be able to read it.
+        return hint
+    parts = f"{url}{'/main' if len(output.manifest.outputs) > 1 else ''}{'/*' * len(format.partitioning())}/part-*"
+    return format.reading_hint(parts) if output.columns is None else format.row_reading_hint(parts)
+
+
 def print_result(url: str, format: OutputFormat) -> None:
-    """Print an output to stdout, rendering the records of a binary format as text. Stop silently on a broken pipe."""
+    """Print an output to stdout: rows as JSON lines, other binary records as text. Stop silently on a broken pipe."""
     from jobrunner.commit.reader import open_output
     from jobrunner.formats.text import TextWriter, encode_text, format_text
 
@@ -265,7 +279,8 @@ def print_result(url: str, format: OutputFormat) -> None:
     try:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
-            records = None if format.is_text else iter(output)
+            is_json = not format.writes_rows() or not (format.shares_schema or format.partitioning())
+            records = None if format.is_text and (output.columns is None or is_json) else iter(output)
         if records is None:
             stdout.writelines(block for part in output.parts for block in output.blocks(part))
         for is_pair, some in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):

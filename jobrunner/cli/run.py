@@ -197,6 +197,7 @@ def _run_embedded(
         launcher.start(settings, masters=launch["masters"], workers=launch["workers"], slots=slots) as cluster,
     ):
         job, request = _load(arguments)  # The user's imports may be slow, so overlap them with master startup.
+        request = msgspec.structs.replace(request, is_printed=prints)
         built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)
         usable = _usable_slots(job, request, lambda: slots * launch["workers"])
         end = _run_built(cluster, built, usable, output="stdout" if prints else "")
@@ -349,7 +350,7 @@ def _conclude(
     `kept` is the retained directory of a job cluster; `where` identifies a long-running cluster.
     """
     from jobrunner.api.handle import ran_user_code, result_of
-    from jobrunner.cli.display import print_result
+    from jobrunner.cli.display import print_result, reading_hint
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
     from jobrunner.errors import JobrunnerError
@@ -377,7 +378,7 @@ def _conclude(
         print_result(status.output, file_format)
     elif not as_json:
         print_outcome(end_line(status))
-        if hint := file_format.reading_hint(f"{status.output}/part-*") if file_format else "":  # Excludes _SUCCESS.
+        if hint := reading_hint(status.output, file_format) if file_format else "":
             print(f"jobrunner: to read it: {hint}", file=sys.stderr)
 
 

@@ -29,15 +29,16 @@ from jobrunner.commit.directory.attempt import AttemptOutput, OutputWriter, open
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
-from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
+from jobrunner.commit.directory.publish import Publisher, inspect_output, read_listing, retract
+from jobrunner.commit.listing import expand
 from jobrunner.commit.manifest import record_of
-from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt
+from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt, read_store_listing
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
 from jobrunner.errors import CommitRefused, CorruptData, StageGone
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import Winners
+from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, IfExists, OutputTarget
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.hdfs import RENAME_SCHEMES, open_tree
@@ -65,7 +66,10 @@ class AttemptFiles(Protocol):
         ...
 
     def seal(self) -> list[OutputFile]:
-        """Close all files, making them durable but not yet visible. Raises OSError or StageGone."""
+        """Close all files, making them durable but not yet visible. Raises OSError or StageGone.
+
+        The result goes into the masters' log, so many files should be summarized (see `listing.py`).
+        """
         ...
 
     def discard(self) -> None: ...
@@ -146,6 +150,13 @@ class OutputCommitter(ABC):
     @abstractmethod
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         """Delete the files of a losing or crashed attempt. Must not be called for a winner."""
+
+    def list_files(self, winners: Winners) -> list[Winner]:
+        """Return the winners with all their files instead of summaries. Raises CorruptData or OSError.
+
+        For committers that are built on this one. Raises FileNotFoundError after `clean_up`.
+        """
+        return winners.winners
 
     @abstractmethod
     def publish(self, winners: Winners) -> None:
@@ -305,6 +316,9 @@ class DirectoryCommitter(OutputCommitter):
         path = self.paths.attempt(partition=partition, attempt=attempt, token=token)
         self._disk.remove_tree(path)
 
+    def list_files(self, winners: Winners) -> list[Winner]:
+        return expand(winners.winners, lambda winner: read_listing(self.paths, self._disk, winner))
+
     def publish(self, winners: Winners) -> None:
         publisher = Publisher(self.paths, record_of(self._plan, winners), self._disk)
         with _proving_refusals(self):
@@ -428,6 +442,9 @@ class ObjectStoreCommitter(OutputCommitter):
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         discard_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
+
+    def list_files(self, winners: Winners) -> list[Winner]:
+        return expand(winners.winners, lambda winner: read_store_listing(self.paths, self.store, winner))
 
     def publish(self, winners: Winners) -> None:
         keeps_hidden = self._plan.output.hides_parts and self.store.kind == "manifest"

@@ -6,17 +6,20 @@ COMMIT.json records a decided commit, and lets any process publish the output wi
 _SUCCESS is the manifest for readers. If it exists, so do all the files that it lists.
 """
 
+import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
 
-from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, is_part_name
+from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, directories_of, is_part_name
+from jobrunner.commit.listing import expand
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.errors import CorruptData
+from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.spec.column_types import WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
 from jobrunner.spec.plan_values import CommitPlan, FormatEntry, IfExists, InputFile
 from jobrunner.storage.urls import shown_url
 
@@ -63,6 +66,13 @@ class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     types: list[Any] = []
 
 
+class RowSchema(msgspec.Struct, frozen=True):
+    """The fields of an output of rows in their order, including partition columns, with their column types."""
+
+    output: str
+    columns: str  # A JSON object, in a string for the same reason as `FormatEntry.options`.
+
+
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     """_SUCCESS. `commit` and `not_promised` are copied from the record."""
 
@@ -76,6 +86,17 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     # The parts of all outputs other than the main one. They are separate so that older readers do not mix them in.
     named_parts: list[Part] = []
     formats: list[FormatEntry] = []  # One per output. In older manifests, the extension identifies the format.
+    row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
+
+    @property
+    def outputs(self) -> list[str]:
+        """The names of all outputs, including those without parts."""
+        named = (part.output for part in self.named_parts)
+        return list(dict.fromkeys([MAIN_OUTPUT, *(entry.output for entry in self.formats), *named]))
+
+    def columns_of(self, output: str) -> dict[str, ColumnType] | None:
+        """Return the types of an output's fields, or None unless it has rows."""
+        return next((json.loads(one.columns) for one in self.row_schemas if one.output == output), None)
 
     @property
     def all_parts(self) -> list[Part]:
@@ -142,6 +163,43 @@ def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False)
     )
 
 
+def with_all_files(record: CommitRecord, read_listing: Callable[[Winner], bytes]) -> CommitRecord:
+    """Replace the summaries in a record by the files that they stand for. Raises as `listing.expand` does."""
+    winners = expand(record.winners, read_listing)
+    _check_files(winners, where=f"the winners of {record.job}")
+    return msgspec.structs.replace(record, winners=winners)
+
+
+def partitions_of(files: Iterable[tuple[str, str]]) -> dict[tuple[str, str], str]:
+    """Return the partitions among (output, part name) pairs.
+
+    A key is an output and a directory below the output's own, such as "day=1/". Its value is the whole directory.
+    """
+    found = {}
+    for output, name in files:
+        directory = name[: name.rfind("/") + 1]
+        if "=" in directory:
+            found[output, directory.removeprefix(f"{output}/")] = directory
+    return found
+
+
+def refuse_dropped_partitions(record: CommitRecord, old: Iterable[Part]) -> None:
+    """Raise CommitRefused if `replace` would drop partitions of the old output. The record must have all its files."""
+    if record.if_exists == "replace" and (before := partitions_of((part.output, part.name) for part in old)):
+        after = partitions_of((file.output, file.file) for winner in record.winners for file in winner.files)
+        if dropped := [name for key, name in before.items() if key not in after]:
+            raise CommitRefused(describe_dropped(shown_url(record.output), dropped), url=record.output)
+
+
+def describe_dropped(output: str, partitions: Sequence[str]) -> str:
+    more = f" and {len(partitions) - 1} more" if len(partitions) > 1 else ""
+    return (
+        f"--if-exists replace replaces all of {output}, which would drop the partition {min(partitions)[:200]}{more}; "
+        'to keep the others, write a Delta or Iceberg table with mode="overwrite_partitions", or one output for each '
+        "day or other partition; to drop them, use --if-exists replace-all"
+    )
+
+
 def encode_record(record: CommitRecord) -> bytes:
     """Encode COMMIT.json deterministically."""
     return _indent(_encoder.encode(record))
@@ -181,7 +239,22 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
         bad,
         named,
         record.formats,
+        _row_schemas(record),
     )
+
+
+def _row_schemas(record: CommitRecord) -> list[RowSchema]:
+    """Return the schema of each output of rows. For a text format, it has the types that the tasks recorded."""
+    columns: dict[str, dict[str, ColumnType]] = {}
+    files = (file for winner in record.winners for file in winner.files if is_row_schema(file.schema))
+    for output, schema, types in dict.fromkeys((file.output, file.schema, file.types) for file in files):
+        if types:
+            header = json.loads(schema)
+            names = columns.get(output) or ({} if WHOLE_ROW in header else dict.fromkeys(header, "null"))
+            columns[output] = merge_text_types(names, json.loads(types))
+        else:
+            columns[output] = json.loads(schema)
+    return [RowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -203,19 +276,21 @@ def listed_names(data: bytes) -> set[str]:
 
     Collects every `name` and `path` value, so that it also handles manifests from newer versions.
     """
-    names, values = {SUCCESS}, [msgspec.json.decode(data)]
+    manifest = msgspec.json.decode(data)
+    names, values = {SUCCESS}, [manifest]
     while values:
         value = values.pop()
         if isinstance(value, dict):
-            listed = {str(value[key]) for key in ("name", "path") if key in value}
-            names |= listed | {name.partition("/")[0] for name in listed}
+            names |= {str(value[key]) for key in ("name", "path") if key in value}
         values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return names
+    formats = manifest.get("formats", ())
+    outputs = {f"{entry['output']}/" for entry in formats} if len(formats) > 1 else set()  # They may be empty.
+    return names | outputs | directories_of(names | outputs)
 
 
 def listed_directories(names: Iterable[str]) -> set[str]:
     """Return the subdirectories with part files among the result of `listed_names`."""
-    return {name.partition("/")[0] for name in names if "/" in name} - {ROOT}
+    return directories_of(name for name in names if not name.startswith(f"{ROOT}/"))
 
 
 def _part(winner: Winner, file: OutputFile, path: str) -> Part:
@@ -229,7 +304,7 @@ def _part(winner: Winner, file: OutputFile, path: str) -> Part:
         bytes=file.bytes,
         checksum=file.checksum,
         path=path,
-        types=msgspec.json.decode(file.schema or file.types or b"[]"),
+        types=[] if is_row_schema(file.schema) else msgspec.json.decode(file.schema or file.types or b"[]"),
     )
 
 
@@ -242,7 +317,7 @@ def _check_files(winners: Sequence[Winner], *, where: str) -> None:
             raise CorruptData(f"{where}: partition {winner.partition} has two winners", url=where)
         partitions.add(winner.partition)
         for file in winner.files:
-            if not is_part_name(file.file) or file.file in names:
+            if not file.count and (not is_part_name(file.file) or file.file in names):
                 raise CorruptData(f"{where}: {file.file!r} is an invalid or duplicate part name", url=where)
             names.add(file.file)
 

@@ -9,8 +9,9 @@ import posixpath
 import stat
 from collections import Counter
 from collections.abc import Container, Iterator
-from functools import partial
-from itertools import chain
+from functools import partial, reduce
+from itertools import chain, starmap
+from operator import and_
 from typing import Any, BinaryIO
 
 import msgspec
@@ -27,11 +28,12 @@ from jobrunner.ids import JobId
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_filesystem, open_input
+from jobrunner.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 
 
 class Output(msgspec.Struct, frozen=True):
-    """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs.
+    """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs, or rows as dicts.
 
     If the output is replaced after it was opened, reading pairs or lines raises CorruptData.
     """
@@ -52,6 +54,12 @@ class Output(msgspec.Struct, frozen=True):
     @property
     def parts(self) -> list[Part]:
         return [part for part in self.manifest.all_parts if part.output == self.name]
+
+    @property
+    def columns(self) -> list[str] | None:
+        """The names of the fields in order, including partition columns, or None unless the output has rows."""
+        types = self.manifest.columns_of(self.name)
+        return None if types is None else list(types)
 
     def path(self, part: Part) -> str:
         """Return the URL of a part."""
@@ -102,25 +110,38 @@ class Output(msgspec.Struct, frozen=True):
             raise CorruptData(f"{shown_url(self.path(part))} has checksum {crc:08x}, not {digest}")
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield the (key, value) pairs that the job emitted, using the types recorded in the manifest.
+        """Yield the (key, value) pairs or the rows that the job emitted, using the types recorded in the manifest.
+
+        A row is a dict with all of the `columns`, in which a missing field is None.
 
         A custom format yields the records of its reader instead. Raises SpecError if the types are ambiguous; use
         `lines` or `arrow` in that case. Raises CorruptData if a part is missing or does not match the manifest.
         """
-        format = self._format()
+        format, columns = self._format(), self.manifest.columns_of(self.name)
+        if columns is not None:
+            return chain.from_iterable(self._rows(format, part, columns) for part in self.parts)
         return chain.from_iterable([self._records(format, part) for part in self.parts])
 
     def _format(self) -> OutputFormat:
         """Return the format of the parts. Raises SpecError if it is a custom format that is not available."""
-        if self.format is not None or not self.parts:
+        if not (parts := self.parts):
             return self.format or output_format("text")
-        return stored_format(self.manifest.format_of(self.parts[0]), self.parts[0].name)
+        format = self.format or stored_format(self.manifest.format_of(parts[0]), parts[0].name)
+        is_printed = self.columns is not None and not format.writes_rows()  # See `OutputPlan.is_printed`.
+        return output_format("jsonl") if is_printed else format
+
+    def _stored(self, part: Part, columns: dict[str, Any]) -> StoredPart:
+        file, opener = InputFile(self.path(part), part.bytes, -1), partial(self._open_checked, part)
+        return StoredPart(part.name, file, part.types, partial(self.blocks, part), opener, columns)
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[Any]:
+        return format.read_back(self._stored(part, {})) if part.records else self._verify_empty(part)
+
+    def _rows(self, format: OutputFormat, part: Part, columns: dict[str, Any]) -> Iterator[Any]:
         if not part.records:
             return self._verify_empty(part)
-        file, opener = InputFile(self.path(part), part.bytes, -1), partial(self._open_checked, part)
-        return format.read_back(StoredPart(part.name, file, part.types, partial(self.blocks, part), opener))
+        blank = dict.fromkeys(columns) | _partition_values(part, columns)
+        return (blank | row if type(row) is dict else row for row in format.read_rows(self._stored(part, columns)))
 
     def _verify_empty(self, part: Part) -> Iterator[Any]:
         with self._open_checked(part):
@@ -129,31 +150,59 @@ class Output(msgspec.Struct, frozen=True):
     def arrow(self, **options: Any) -> Any:
         """Return a pyarrow.dataset.Dataset over the parts.
 
-        Text output has the columns `key` and `value`, with escape sequences left as is. CSV output has `f0`, `f1` and
-        so on. All of these columns are strings, so "007" stays "007". `options`, such as `schema`, are passed to
-        pyarrow.dataset.dataset.
+        Rows have their own columns, followed by the partition columns. Text output has the columns `key` and `value`,
+        with escape sequences left as is, and pairs in CSV have `f0`, `f1` and so on. These columns are strings, so
+        "007" stays "007". `options`, such as `schema`, are passed to pyarrow.dataset.dataset.
         """
         import pyarrow.dataset
         from fsspec.core import url_to_fs
 
         parts = [part for part in self.parts if part.records]  # An empty part may have no columns.
+        columns = self.manifest.columns_of(self.name)
+        if columns and not self._format().is_text:
+            parts = parts or self.parts
         if not parts:
-            return pyarrow.dataset.dataset(
-                pyarrow.table({name: pyarrow.array([], "string") for name in ("key", "value")})
-            )
+            names = ("key", "value") if columns is None else columns
+            return pyarrow.dataset.dataset(pyarrow.table({name: pyarrow.array([], "string") for name in names}))
         filesystem, root = url_to_fs(self.url if not is_local(self.url) else f"file://{self.url}")
         if compression_of(parts[0].name) and not self.path(parts[0]).endswith(".gz"):
             filesystem = _decompressing(filesystem, parts[0].name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": None, "filesystem": filesystem, **options}
-        options["format"] = options["format"] or self._format().dataset_format(parts[0].types)
+        if options["format"] is None:
+            format = self._format()
+            options["format"] = format.row_dataset_format(columns) if columns else format.dataset_format(parts[0].types)
         if options["format"] is None:
             raise SpecError(
                 f"{shown_url(self.url)}: Arrow cannot read {parts[0].name}; pass format=, or use open(part)"
             )
         if "schema" not in options:
-            options["schema"] = _arrow_schema(paths, options)
-        return pyarrow.dataset.dataset(paths, **options)
+            is_uniform = columns and self._format().shares_schema
+            options["schema"] = None if is_uniform else _arrow_schema(paths, options)
+        dataset = pyarrow.dataset.dataset(paths, **options)
+        return _with_partitions(dataset, parts, columns) if columns and "=" in parts[0].name else dataset
+
+
+def _partition_values(part: Part, columns: dict[str, Any]) -> dict[str, Any]:
+    return typed_values(path_columns(part.name), partition_types(part.name, columns))
+
+
+def _with_partitions(dataset: Any, parts: list[Part], columns: dict[str, Any]) -> Any:
+    """Add the partition columns to a dataset. Their values come from the manifest, since files may have other paths."""
+    import pyarrow.dataset
+
+    types, schema = partition_types(parts[0].name, columns), dataset.schema
+    for name, kind in types.items():
+        schema = schema if name in schema.names else schema.append(pyarrow.field(name, kind))
+
+    def condition(name: str, value: Any) -> Any:
+        field = pyarrow.dataset.field(name)
+        return field.is_null() if value is None else field == pyarrow.scalar(value, schema.field(name).type)
+
+    partitions = [reduce(and_, starmap(condition, _partition_values(part, columns).items())) for part in parts]
+    return pyarrow.dataset.FileSystemDataset.from_paths(
+        dataset.files, schema, dataset.format, dataset.filesystem, partitions
+    )
 
 
 def open_output(
@@ -179,7 +228,7 @@ def open_output(
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     manifest = decode_manifest(data, where=shown_url(success))
     _check_kept_files(output, manifest)
-    names = dict.fromkeys([MAIN_OUTPUT, *(part.output for part in manifest.named_parts)])
+    names = manifest.outputs
     if name not in names:
         raise SpecError(f"name: found {name!r}, allowed: {', '.join(names)} (the outputs at {shown_url(output)})")
     return Output(output, manifest, name, None if format is None else output_format(format))
@@ -264,10 +313,13 @@ def verify_output(url: str) -> VerifyReport:
     except CorruptData as error:
         return VerifyReport(path, problems=[error.message])
     problems = list(_manifest_problems(manifest))
+    examples = {part.output: part for part in manifest.files}
+    has_lines = {output: _has_line_per_record(manifest, part) for output, part in examples.items()}
     for part in manifest.files:
-        problems += _part_problems(path, part, counts_lines=_has_line_per_record(manifest, part))
+        problems += _part_problems(path, part, counts_lines=has_lines[part.output])
     listed = {part.name for part in manifest.all_parts if not part.path}
-    for name in _visible_names(path, listed_directories(listed)):
+    outputs = set(manifest.outputs) if len(manifest.outputs) > 1 else set()
+    for name in _visible_names(path, listed_directories(listed) | outputs):
         if name not in listed:
             problems.append(f"{name} is not in the manifest")
     return VerifyReport(
@@ -280,14 +332,14 @@ def verify_output(url: str) -> VerifyReport:
     )
 
 
-def _visible_names(path: str, directories: Container[str] = ()) -> Iterator[str]:
-    """Yield the entries of an output that are not hidden. Descend into the `directories` of its named outputs."""
-    for name in _names_in(path):
-        if name in directories:
+def _visible_names(path: str, directories: Container[str] = (), prefix: str = "") -> Iterator[str]:
+    """Yield the entries below `prefix` in an output that are not hidden. Descend into the `directories`."""
+    for name in _names_in(f"{path}/{prefix}".removesuffix("/")):
+        if prefix + name in directories:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # Its parts are reported as missing.
-                yield from (f"{name}/{below}" for below in _visible_names(f"{path}/{name}"))
+                yield from _visible_names(path, directories, f"{prefix}{name}/")
         elif not name.startswith(("_", ".")):
-            yield name
+            yield prefix + name
 
 
 def _names_in(path: str) -> list[str]:
@@ -311,6 +363,8 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
     for name, times in Counter(part.name for part in manifest.files).items():
         if times > 1:
             yield f"{name} is listed {times} times"
+    if manifest.row_schemas and any("/" in part.name for part in manifest.all_parts):
+        return  # A task without rows writes no file to partitions and named outputs.
     for partition in sorted(set(range(max(winners, default=-1) + 1)) - winners.keys()):
         yield f"partition {partition} has no part"
 

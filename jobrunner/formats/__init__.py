@@ -8,6 +8,7 @@ avro, orc             formats of the Hadoop ecosystem, with `orc_footer` and Jav
 warc                  web archives, with `http_bodies`
 fixed, sequence       other binary formats
 markers               the search for a split boundary in a binary file
+rows, spool           rows on their way to part files: one schema, partitions, bounded memory
 bad_records           tracking of skipped records
 lazy                  pyarrow and numpy, imported on first use
 values/               conversion between Python values and Arrow columns

@@ -8,31 +8,30 @@ and is read whole.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO, Literal, cast
 
-import msgspec
-
+from jobrunner.errors import SpecError
 from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
 from jobrunner.formats.encoding import HEAD_BYTES, require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import (
-    OutputFormat,
     RecordWriter,
+    RowWriter,
     StoredPart,
     refuse_input_options,
 )
-from jobrunner.formats.tables import TableWriter, read_pairs
+from jobrunner.formats.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
 
 _FILE_MAGIC, _STREAM_MAGIC = b"ARROW1", b"\xff\xff\xff\xff"
 _END_OF_STREAM = _STREAM_MAGIC + bytes(4)
 
 
-class Arrow(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True, kw_only=True):
+class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     """Arrow IPC files, also known as Feather. On input, they are split at record batches, and streams are read too.
 
-    `columns` and `nanoseconds` are for input, as in `Parquet`.
+    `columns` and `nanoseconds` are for input, and `schema` and `partition_by` for output, as in `Parquet`.
     """
 
     columns: tuple[str, ...] = ()
@@ -51,14 +50,26 @@ class Arrow(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True, kw_only=Tru
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return ArrowReader(stream, byte_range, self)
 
-    def check_output_options(self) -> None:
-        refuse_input_options(self)
-
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return ArrowWriter(stream, schema)
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         return read_pairs(part, _read_batches)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return TableRowWriter(pa.ipc.new_file(stream, schema))
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        return read_table_rows(part, _read_batches)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "schema")
+        if self.schema is not None and "dictionary<" in str(cast(Any, self.row_schema()).types):
+            allowed = "its value type, because an Arrow file cannot change a dictionary between batches"
+            raise SpecError(f"Arrow: found a schema with a dictionary type, allowed: {allowed}")
+
+    def row_reading_hint(self, parts: str) -> str:
+        return f"polars.scan_ipc('{parts}', hive_partitioning=True)" if self.partition_by else self.reading_hint(parts)
 
     def dataset_format(self, types: list[Any]) -> Any:
         return "ipc"

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, ClassVar
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.inputs import ByteRange, NoRows, RecordReader, SeekingFormat, rows_of
+from jobrunner.formats.inputs import ByteRange, NoRows, ReadContext, RecordReader, SeekingFormat, rows_of
 from jobrunner.formats.lazy import arrow, pa
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.partition_columns import file_column_types, file_columns
 from jobrunner.storage.urls import shown_url
 
 BATCH_ROWS = 1 << 17
@@ -33,7 +33,13 @@ class ColumnFormat(SeekingFormat):
             raise SpecError(f"{name}: found columns {self.columns!r}, allowed: a list of names")
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        return {name: "string" for name in file_columns(file) if not self.columns or name in self.columns}
+        types = file_column_types(file)
+        return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        if getattr(self, "schema", None) is not None:
+            raise SpecError(f"input_format: found {type(self).__name__}(schema=...), which is only for output")
+        return super().check_files(files, context)
 
     def select(self, file: InputFile, names: Sequence[str]) -> list[str] | None:
         """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column."""

@@ -1,4 +1,4 @@
-"""CSV: dicts or record batches on input, and one row per pair on output.
+"""CSV: dicts or record batches on input, and one line per row or pair on output.
 
 A row ends at an unquoted \\n, \\r\\n or \\r. It belongs to the byte range in which it starts and must also end there,
 so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting. A compressed file
@@ -18,7 +18,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, time
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any, BinaryIO, Literal
 
 import msgspec
@@ -33,41 +33,49 @@ from jobrunner.formats.inputs import (
     dicts_of,
     sample_of,
 )
-from jobrunner.formats.lazy import arrow, np, pa, pa_csv, pc, value_types
+from jobrunner.formats.lazy import arrow, np, pa, pa_csv, pc, row_values, value_types
 from jobrunner.formats.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, check_column_types, split_lines
 from jobrunner.formats.outputs import (
     BadOutput,
-    OutputFormat,
+    PartitionedFormat,
     RecordWriter,
+    RowTexts,
+    RowWriter,
     StoredPart,
     refuse_input_options,
 )
 from jobrunner.formats.text import (
+    NotingTexts,
     NotingWriter,
     encode_text,
     format_text,
     recorded_types,
     without_numpy,
+    write_lines,
 )
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.column_types import ColumnType
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly
-from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.partition_columns import file_column_types, file_columns
 from jobrunner.storage.urls import shown_url
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
 _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
 
+_WRITTEN_ROWS = 1 << 14
+_DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
+
 logger = logging.getLogger(__name__)
 
 
-class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
+class Csv(PartitionedFormat, LineFormat, frozen=True):
     """Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
 
-    The options apply to input. Output supports only `delimiter`, and has no header.
+    Output supports `delimiter`, `header` and the keyword-only `partition_by`, which is as for Parquet. Rows get a
+    header in each part unless `header` is False, and pairs get none. The other options apply to input.
 
     - `columns`: the column names. By default they are read from the first row of each file.
     - `header`: whether the first row is a header. None means yes, unless `columns` is given. With neither a header nor
@@ -82,7 +90,7 @@ class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
 
     columns: tuple[str, ...] = ()
     delimiter: str = ","
-    types: dict[str, Literal["int64", "float64"]] = {}
+    types: dict[str, Literal["int64", "float64"]] = msgspec.field(default_factory=dict)
     quote: str = '"'
     escape: str = ""
     multiline: bool = False
@@ -99,6 +107,7 @@ class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
         return not self.columns if self.header is None else self.header
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         for option, character in (
             ("delimiter", self.delimiter),
             ("quote", self.quote or "'"),
@@ -132,7 +141,7 @@ class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
         return whole
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        return {name: self.types.get(name, "string") for name in file_columns(file)}
+        return {name: self.types.get(name, kind) for name, kind in file_column_types(file).items()}
 
     def count_line_ends(self, data: bytes, before: bytes) -> int:
         """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""
@@ -148,7 +157,41 @@ class Csv(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
         return _csv_pairs(part.blocks(), recorded_types(part))
 
     def check_output_options(self) -> None:
-        refuse_input_options(self, "delimiter")
+        refuse_input_options(self, "delimiter", "header")
+
+    def rows_required(self) -> str:
+        return "a header needs rows" if self.header else super().rows_required()
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return CsvRowWriter(stream, schema.names if self.header is not False else [], self.delimiter)
+
+    def row_texts(self) -> RowTexts:
+        return CsvTexts()
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+        makes = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
+        for fields in islice(_written_fields(part.blocks(), self.delimiter), self.header is not False, None):
+            yield {
+                name: None if text is None else make(text)
+                for name, make, text in zip(types, makes, fields, strict=True)
+            }
+
+    def row_dataset_format(self, columns: dict[str, Any]) -> Any:
+        import pyarrow.dataset
+
+        names = [name for name in columns if name not in self.partition_by]
+        types = {name: _DATASET_TYPES.get(str(columns[name]), "string") for name in names}
+        return pyarrow.dataset.CsvFileFormat(
+            pa_csv.ParseOptions(delimiter=self.delimiter, newlines_in_values=True, ignore_empty_lines=False),
+            read_options=pa_csv.ReadOptions(column_names=names if self.header is False else None),
+            convert_options=pa_csv.ConvertOptions(
+                column_types=types, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
+            ),
+        )
+
+    def row_reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_csv('{parts}', header={str(self.header is not False).lower()})")"""
 
     def dataset_format(self, types: list[Any]) -> Any:
         import pyarrow.dataset
@@ -583,6 +626,74 @@ class CsvWriter(NotingWriter):
             return ""
         is_plain = text and not any(special in text for special in (self._delimiter, '"', "\r", "\n"))
         return text if is_plain else '"' + text.replace('"', '""') + '"'
+
+
+class CsvTexts(NotingTexts):
+    """A converter of rows to one column of unquoted text for each field."""
+
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
+        columns = {name: row_values.field_values(rows, name) for name in row_values.field_names(rows)}
+        self._note(columns)
+        return {name: None if name in omitted else _text_column(name, values) for name, values in columns.items()}
+
+
+def _text_column(name: str, values: list[Any]) -> Any:
+    kinds = set(map(type, values))
+    try:
+        if kinds in ({int}, {float}):
+            values = list(map(repr, values))
+        elif not kinds <= {str, type(None)}:
+            values = [one if type(one) is str or one is None else _field(one) for one in values]
+    except (BadOutput, ValueError) as error:
+        raise BadOutput(f"field {name!r}: {error}") from error
+    return arrow.text_column(values)
+
+
+class CsvRowWriter(RowWriter):
+    """A writer of text columns. As for pairs, an empty string is quoted to distinguish it from None."""
+
+    def __init__(self, stream: BinaryIO, header: Sequence[str], delimiter: str) -> None:
+        self._stream, self._delimiter = stream, delimiter
+        if header:
+            self._write([arrow.text_column([name]) for name in header])
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        for start in range(0, len(batch), _WRITTEN_ROWS):
+            self._write(batch.slice(start, _WRITTEN_ROWS).columns)
+
+    def _write(self, columns: list[Any]) -> None:
+        nothing, end, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
+        lines = pc.binary_join_element_wise(*(pc.coalesce(self._quoted(one), nothing) for one in columns), delimiter)
+        write_lines(self._stream, pc.binary_join_element_wise(lines, nothing, end))
+
+    def _quoted(self, column: Any) -> Any:
+        special = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
+        if not special.true_count:
+            return column
+        nothing, quote = arrow.text_scalar(""), arrow.text_scalar('"')
+        quoted = pc.binary_join_element_wise(quote, pc.replace_substring(column, '"', '""'), quote, nothing)
+        return pc.if_else(special, quoted, column)
+
+
+def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
+    """Yield the fields of each row of CsvRowWriter. The `csv` module cannot tell a quoted empty field from None."""
+    field = re.compile(f'"((?:[^"]++|"")*+)"|([^{re.escape(delimiter)}]*)')
+    held: list[str] = []
+    quotes = 0
+    for data in split_lines(blocks):
+        held.append(data.decode("utf-8", "surrogateescape"))
+        quotes += held[-1].count('"')
+        if quotes % 2:  # A quoted field continues in the next line.
+            continue
+        line, held = "\n".join(held), []
+        if '"' not in line:
+            yield [text or None for text in line.split(delimiter)]
+            continue
+        fields, position = list[str | None](), 0
+        while position <= len(line) and (found := field.match(line, position)):
+            fields.append(found[2] or None if found[1] is None else found[1].replace('""', '"'))
+            position = found.end() + 1
+        yield fields
 
 
 class _Rows(list[str]):

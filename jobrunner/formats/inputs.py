@@ -29,7 +29,7 @@ from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
 from jobrunner.storage.blobs import read_stored
 from jobrunner.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
-from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.partition_columns import file_column_types, file_columns
 from jobrunner.storage.urls import compression_of, is_local, shown_url
 
 logger = logging.getLogger(__name__)
@@ -226,7 +226,7 @@ class FileInputFormat(InputFormat):
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         """Return the Hive-style partition columns to add to dicts and batches, with the names of their Arrow types."""
-        return dict.fromkeys(file_columns(file), "string")
+        return file_column_types(file)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         """Validate the input and return the indices of unsplittable files. Raises SpecError.

@@ -1,4 +1,4 @@
-"""JSON Lines: Python values or lossless record batches on input, and one object per pair on output.
+"""JSON Lines: Python values or lossless record batches on input, and one object per row or pair on output.
 
 Each value is one line, so any byte range can be read independently. Blank lines are skipped. Invalid JSON raises
 BadInput.
@@ -16,23 +16,27 @@ from jobrunner.formats.inputs import (
     ByteRange,
     RecordReader,
 )
-from jobrunner.formats.lazy import np, pa, value_batches, value_types
+from jobrunner.formats.lazy import arrow, np, pa, row_values, value_batches, value_types
 from jobrunner.formats.lines import BatchReader, LineFormat, LineReader, check_column_types, split_lines
 from jobrunner.formats.outputs import (
     BadOutput,
-    OutputFormat,
+    PartitionedFormat,
     RecordWriter,
+    RowTexts,
+    RowWriter,
     StoredPart,
     refuse_input_options,
 )
 from jobrunner.formats.text import (
+    NotingTexts,
     NotingWriter,
     json_encoder,
     recorded_types,
+    write_lines,
 )
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.column_types import ColumnType
-from jobrunner.storage.partition_columns import file_columns
+from jobrunner.spec.column_types import WHOLE_ROW, ColumnType
+from jobrunner.storage.partition_columns import file_columns, typed_values
 
 _decoder = msgspec.json.Decoder()
 _encode = json_encoder(allow_nan=False)
@@ -40,19 +44,22 @@ _BLANK = " \t\r"  # JSON whitespace, except newline.
 _EXACT = 1 << 53  # A float represents every integer up to this one exactly.
 
 
-class JsonLines(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
+class JsonLines(PartitionedFormat, LineFormat, frozen=True):
     """One JSON value per line.
 
     `types` (input only) fixes the type of all numbers in a column, at any depth: {"price": "float64"} reads 10 as 10.0.
+    `partition_by` (output only, keyword-only) is as for Parquet.
     """
 
-    types: dict[str, Literal["int64", "float64"]] = {}
+    types: dict[str, Literal["int64", "float64"]] = msgspec.field(default_factory=dict)
     encoding: str = ""
 
     extension = ".jsonl"
     is_text = has_line_per_record = True
+    shares_schema = False
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         check_column_types("JsonLines", self.types)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
@@ -63,6 +70,20 @@ class JsonLines(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         return _json_pairs(split_lines(part.blocks()), recorded_types(part))
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return JsonRowWriter(stream)
+
+    def row_texts(self) -> RowTexts:
+        return JsonTexts()
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+        rows = map(json.loads, split_lines(part.blocks()))
+        return map(value_types.restorer(types, value_types.FROM_JSON) or _same, rows)
+
+    def row_reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_json('{parts}')")""" if self.partition_by else self.reading_hint(parts)
 
     def check_output_options(self) -> None:
         refuse_input_options(self)
@@ -88,6 +109,7 @@ class JsonReader(LineReader):
     def _decode(self, data: bytes) -> list[Any]:
         values = self._values(data)
         if self._range.context.partitioned and (columns := file_columns(self._range.file)):
+            columns = typed_values(columns, dict(self._range.file.partition_types))
             values = [{**columns, **value} if type(value) is dict else value for value in values]
         for name, kind in self.options.types.items():
             for number, value in enumerate(values):
@@ -169,16 +191,47 @@ class JsonWriter(NotingWriter):
         super().__init__(file, value_types.Notes(blank=False))
 
     def _form(self, key: Any, value: Any) -> bytes:
-        try:
-            return _encode({"key": key, "value": value}).encode() + b"\n"
-        except UnicodeEncodeError as error:
-            raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
-        except (TypeError, ValueError, RecursionError) as error:
-            reason = "JSON has no NaN or infinity; use None" if "Out of range float" in str(error) else error
-            raise BadOutput(f"{(key, value)!r:.200} cannot be written as JSON: {reason}") from error
+        return _line({"key": key, "value": value}, (key, value))
 
     def _write_chunk(self, forms: list[bytes]) -> None:
         self._file.write(b"".join(forms))
+
+
+def _line(value: Any, shown: Any) -> bytes:
+    """Encode a value as a line. Raises BadOutput, whose message has `shown`."""
+    try:
+        return _encode(value).encode() + b"\n"
+    except UnicodeEncodeError as error:
+        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
+    except (TypeError, ValueError, RecursionError) as error:
+        reason = "JSON has no NaN or infinity; use None" if "Out of range float" in str(error) else error
+        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {reason}") from error
+
+
+class JsonTexts(NotingTexts):
+    """A converter of rows to the single column WHOLE_ROW, which has their lines."""
+
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
+        names = row_values.field_names(rows)
+        self._note({name: row_values.field_values(rows, name) for name in names})
+        if omitted:
+            rows = [{name: value for name, value in row.items() if name not in omitted} for row in rows]
+        try:
+            lines = list(map(_line, rows, rows))
+        except BadOutput:
+            for name in names:  # Find the field.
+                for row in rows:
+                    _line(row.get(name), {name: row.get(name)})
+            raise
+        return {WHOLE_ROW: arrow.binary_column(lines).view(pa.string())}
+
+
+class JsonRowWriter(RowWriter):
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        write_lines(self._stream, batch.column(WHOLE_ROW))
 
 
 def _json_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:

@@ -7,7 +7,10 @@ pyarrow, so format modules take these names from here. After its first use, an a
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["arrow", "compression", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "value_batches", "value_types"]
+__all__ = [
+    "arrow", "compression", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
+    "value_types",
+]  # fmt: skip
 
 
 class _LazyModule:
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from jobrunner import arrow
     from jobrunner.formats.values import batches as value_batches
     from jobrunner.formats.values import object_reuse
+    from jobrunner.formats.values import rows as row_values
     from jobrunner.formats.values import types as value_types
     from jobrunner.storage import compression
 else:
@@ -42,5 +46,6 @@ else:
     arrow = _LazyModule("jobrunner.arrow")
     value_batches = _LazyModule("jobrunner.formats.values.batches")
     object_reuse = _LazyModule("jobrunner.formats.values.object_reuse")
+    row_values = _LazyModule("jobrunner.formats.values.rows")
     value_types = _LazyModule("jobrunner.formats.values.types")
     compression = _LazyModule("jobrunner.storage.compression")

@@ -1,7 +1,8 @@
 """The interfaces of output formats, and the code that calls them.
 
-task ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
-open_output ──► OutputFormat.read_back ──► records
+pairs ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
+rows ──► RowBuffer ──► PartWriter ──► RowWriter ──► stream ──► ...
+open_output ──► OutputFormat.read_back or read_rows ──► records
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import gc
 import inspect
 import io
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
 from typing import Any, BinaryIO, ClassVar, Protocol, cast
@@ -19,16 +20,18 @@ import msgspec
 
 from jobrunner.errors import SpecError, TaskError
 from jobrunner.extras import Extra
-from jobrunner.formats.inputs import FileInputFormat, read_whole
-from jobrunner.formats.lazy import compression, object_reuse
+from jobrunner.formats.inputs import FileInputFormat, read_whole, rows_of
+from jobrunner.formats.lazy import compression, object_reuse, pa
+from jobrunner.formats.spool import Workspace
 from jobrunner.spec.plan_values import InputFile, OutputPlan
+from jobrunner.storage.partition_columns import check_partition_names
 from jobrunner.storage.urls import compression_of, shown_url
 
 CHUNK_PAIRS = 4_096
 
 
 class BadOutput(TaskError):
-    """A pair that cannot be written. The field `value` holds its truncated repr."""
+    """A pair or row that cannot be written. The field `value` holds its truncated repr."""
 
 
 def as_pair(pair: Any) -> tuple[Any, Any]:
@@ -81,6 +84,35 @@ class RecordWriter:
         return False
 
 
+class RowWriter:
+    """Base class for writers of one part file of rows. A subclass must implement `write` or `write_batch`."""
+
+    def write(self, row: dict[str, Any]) -> None:
+        """Write one row. It has every field of the schema, in that order, with None for a missing value."""
+        raise NotImplementedError
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        """Write a non-empty record batch that has the writer's schema. By default, its rows are passed to `write`."""
+        for start in range(0, len(batch), CHUNK_PAIRS):
+            for row in rows_of(batch.slice(start, CHUNK_PAIRS)):
+                self.write(row)
+
+    def close(self) -> None:
+        """Write any buffered data and the footer, and close wrappers of the stream. Not called if the task fails."""
+
+
+class RowTexts(Protocol):
+    """A converter of one attempt's rows to text, for the built-in formats whose columns need no common type."""
+
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
+        """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
+        ...
+
+    def encoded_types(self) -> str:
+        """Return the original types of all fields so far, as JSON."""
+        ...
+
+
 class StoredPart(msgspec.Struct, frozen=True):
     """A part of a committed output. Both ways of reading it raise CorruptData if it does not match the manifest."""
 
@@ -89,19 +121,23 @@ class StoredPart(msgspec.Struct, frozen=True):
     types: list[Any]  # The decoded FileStats.
     blocks: Callable[[], Iterator[bytes]]  # Decompressed bytes, which are verified after the last block.
     open: Callable[[], AbstractContextManager[BinaryIO]]  # The seekable file as stored, which is verified first.
+    columns: dict[str, Any] = {}  # For rows: the column types of the output's fields, including partition columns.
 
     def unreadable(self, reason: str) -> SpecError:
         return SpecError(f"{shown_url(self.file.url)}: {reason}")
 
 
 class OutputFormat:
-    """Base class of output formats. A subclass must set `extension` and implement `open`.
+    """Base class of output formats. A subclass must set `extension`, and implement `open`, `open_rows` or both.
 
     A format object is pickled and ships with the job, like a map function.
 
     extension:           The end of the part files' names, such as ".avro".
     is_text:             If true, `output.compression` applies, and `jobrunner run` prints the parts verbatim.
     has_line_per_record: If true, `jobrunner verify` counts lines. It does so for built-in formats only.
+    preload:             As in InputFormat.
+    shares_schema:       If false, a part without rows need not be rewritten once the schema of the rows is known.
+    keeps_partition_columns: If true, partition columns are also written to the files, which most readers refuse.
     required_extra:      For a built-in format, the extra that submitters and workers must have installed.
     """
 
@@ -109,14 +145,52 @@ class OutputFormat:
     extension: ClassVar[str]
     is_text: ClassVar[bool] = False
     has_line_per_record: ClassVar[bool] = False
+    preload: ClassVar[tuple[str, ...]] = ()
+    shares_schema: ClassVar[bool] = True
+    keeps_partition_columns: ClassVar[bool] = False
     required_extra: ClassVar[Extra | None] = None
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        """Return a writer for one part, which may have no pairs. `stream` supports `write` and `tell`, but not `seek`.
+        """Return a writer for one part of pairs, which may be empty.
 
-        `schema` is the `FileStats.schema` of the parts completed so far, and is empty unless the writers return one.
+        `stream` supports `write` and `tell`, but not `seek`. `schema` is the `FileStats.schema` of the parts completed
+        so far. Ignore it unless the writers return one.
         """
         raise NotImplementedError
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        """Return a writer for one part of rows, which may be empty. `stream` is as in `open`.
+
+        All committed parts have the same `schema`. It lacks the partition columns. A column that has only None has the
+        type `pa.null()`, and if the job has no rows at all, there may be no columns.
+        """
+        raise NotImplementedError
+
+    def row_schema(self) -> pa.Schema | None:
+        """Return the schema that all rows must fit, including partition columns, or None to infer it from the rows."""
+        return None
+
+    def partitioning(self) -> Sequence[str]:
+        """Return the fields whose values name the directories of the parts, outermost first."""
+        return ()
+
+    def writes_pairs(self) -> bool:
+        return type(self).open is not OutputFormat.open
+
+    def writes_rows(self) -> bool:
+        return type(self).open_rows is not OutputFormat.open_rows
+
+    def rows_required(self) -> str:
+        """Return why the format cannot write pairs, or "" if it can."""
+        if self.partitioning():
+            return "partition_by needs rows"
+        if self.row_schema() is not None:
+            return "schema= needs rows"
+        return "" if self.writes_pairs() else f"{type(self).__name__} writes only rows"
+
+    def row_texts(self) -> RowTexts | None:
+        """Return a new converter if the format's RowWriter expects text. For built-in formats only."""
+        return None
 
     def reader(self) -> FileInputFormat | None:
         """Return the format with which `open_output` reads the parts. By default it is this one, if it reads files."""
@@ -129,6 +203,10 @@ class OutputFormat:
             raise part.unreadable(f"{type(self).__name__} has no reader(); read the parts with open(part)")
         return _read_with(reader, part)
 
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        """Like `read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
+        return OutputFormat.read_back(self, part)
+
     def check_output_options(self) -> None:
         """Raise SpecError if an option cannot be used for output."""
 
@@ -140,6 +218,31 @@ class OutputFormat:
         """Return an expression that reads the glob `parts`, which `jobrunner run` prints. "" prints none."""
         return ""
 
+    def row_dataset_format(self, columns: dict[str, Any]) -> Any:
+        """Like `dataset_format`, for rows. `columns` is as in StoredPart."""
+        return self.dataset_format([])
+
+    def row_reading_hint(self, parts: str) -> str:
+        """Like `reading_hint`, for rows. `parts` may be in partition directories."""
+        return self.reading_hint(parts)
+
+
+class PartitionedFormat(msgspec.Struct, OutputFormat, frozen=True, kw_only=True):
+    """Base class of the built-in formats with the keyword-only option `partition_by`."""
+
+    partition_by: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        given = self.partition_by or ()
+        names = tuple(given) if isinstance(given, list | tuple) else (cast(str, given),)
+        check_partition_names(type(self).__name__, names)
+        msgspec.structs.force_setattr(self, "partition_by", names)
+        if check_input_options := getattr(super(), "__post_init__", None):  # Of a base class for input.
+            check_input_options()
+
+    def partitioning(self) -> Sequence[str]:
+        return self.partition_by
+
 
 def _read_with(reader: FileInputFormat, part: StoredPart) -> Iterator[Any]:
     with part.open() as stream:
@@ -149,7 +252,7 @@ def _read_with(reader: FileInputFormat, part: StoredPart) -> Iterator[Any]:
 def refuse_input_options(format: Any, *allowed: str) -> None:
     """Raise SpecError if a format that is a struct has options other than `allowed` set."""
     for name in format.__struct_fields__:
-        if name not in allowed and getattr(format, name) != getattr(type(format)(), name):
+        if name not in (*allowed, "partition_by") and getattr(format, name) != getattr(type(format)(), name):
             raise SpecError(f"output_format: found {type(format).__name__}({name}=...), which is only for input")
 
 
@@ -182,13 +285,18 @@ class ChunkedWriter(RecordWriter):
 
 
 class PartWriter:
-    """A task's handle on a RecordWriter. It counts the pairs, and has the `stats` once it is closed."""
+    """A task's handle on a RecordWriter or RowWriter. It counts the records, and has the `stats` once it is closed."""
 
-    def __init__(self, writer: RecordWriter) -> None:
+    def __init__(self, writer: Any) -> None:
         self.records = 0
         self.stats = FileStats()
-        self.accepts_cells = writer.accepts_cells
+        self.accepts_cells = isinstance(writer, RecordWriter) and writer.accepts_cells
         self._writer = writer
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        """Write rows. Raises BadOutput, OSError."""
+        self._writer.write_batch(batch)
+        self.records += len(batch)
 
     def write_pairs(self, pairs: Iterable[Any]) -> None:
         """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
@@ -213,17 +321,30 @@ class PartWriter:
         return is_written
 
 
-@contextmanager
-def writing(plan: OutputPlan, file: BinaryIO, schema: str = "") -> Iterator[PartWriter]:
-    """Open a writer on `file`, compressing if the plan calls for it. The caller closes `file` after the context.
+def writing(
+    plan: OutputPlan, file: BinaryIO, schema: str = "", workspace: Workspace | None = None
+) -> AbstractContextManager[PartWriter]:
+    """Open a writer of pairs on `file`, compressing if the plan calls for it. The caller closes `file` afterwards.
 
     For table formats, `schema` is the schema of the parts sealed so far.
     """
+    return _writing(plan, file, "open", RecordWriter, schema, workspace)
+
+
+def writing_rows(plan: OutputPlan, file: BinaryIO, schema: pa.Schema) -> AbstractContextManager[PartWriter]:
+    """Like `writing`, for record batches of the given schema."""
+    return _writing(plan, file, "open_rows", RowWriter, schema, None)
+
+
+@contextmanager
+def _writing(
+    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: Any, workspace: Workspace | None
+) -> Iterator[PartWriter]:
     name, codec = type(plan.format).__name__, compression_of(plan.extension.removeprefix(plan.format.extension))
     compressor = compression.CompressingWriter(file, codec) if codec else None
     sink = _Sink(cast(BinaryIO, compressor or file))
     try:
-        writer, stream = _open_writer(plan.format, sink, schema)
+        writer, stream = _open_writer(plan.format, method, kind, _Stream(sink, workspace), schema)
         yield writer
         writer.close()
     except Exception:
@@ -244,12 +365,14 @@ def writing(plan: OutputPlan, file: BinaryIO, schema: str = "") -> Iterator[Part
         compressor.close()
 
 
-def _open_writer(format: OutputFormat, sink: _Sink, schema: str) -> tuple[PartWriter, weakref.ref[_Stream]]:
-    stream = _Stream(sink)
-    writer = format.open(cast(BinaryIO, stream), schema)
-    if not isinstance(writer, RecordWriter):
-        raise TaskError(f"{type(format).__name__}.open() returned {writer!r:.100}, expected a jobrunner.RecordWriter")
-    for name in ("write", "close"):
+def _open_writer(
+    format: OutputFormat, opener: str, kind: type, stream: _Stream, schema: Any
+) -> tuple[PartWriter, weakref.ref[_Stream]]:
+    writer = getattr(format, opener)(stream, schema)
+    if not isinstance(writer, kind):
+        found = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
+        raise TaskError(f"{found}, expected a jobrunner.{kind.__name__}")
+    for name in ("write", "write_batch", "close") if kind is RowWriter else ("write", "close"):
         if inspect.isgeneratorfunction(method := getattr(writer, name)) or inspect.iscoroutinefunction(method):
             raise TaskError(f"{type(writer).__name__}.{name}() would never run, because it is async or has a yield")
     return PartWriter(writer), weakref.ref(stream)
@@ -293,8 +416,9 @@ class _Sink:
 class _Stream(io.BufferedIOBase):
     """The stream that a writer receives. Closing it has no effect, because the committer closes the file."""
 
-    def __init__(self, sink: _Sink) -> None:
+    def __init__(self, sink: _Sink, workspace: Workspace | None) -> None:
         self._sink = sink
+        self.workspace = workspace  # For built-in writers.
 
     def writable(self) -> bool:
         return True

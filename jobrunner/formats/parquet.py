@@ -1,4 +1,4 @@
-"""Parquet: dicts or record batches on input, and the columns `key` and `value` on output.
+"""Parquet: dicts or record batches on input, and rows or the columns `key` and `value` on output.
 
 A row group belongs to the byte range that contains its first byte, so a file with several row groups is read in
 parallel. Spark and Impala timestamps (INT96) are read as microseconds, because Arrow's nanoseconds cover only the years
@@ -7,30 +7,32 @@ parallel. Spark and Impala timestamps (INT96) are read as microseconds, because 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal
-
-import msgspec
 
 from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import pa, pq
 from jobrunner.formats.outputs import (
     BadOutput,
-    OutputFormat,
     RecordWriter,
+    RowWriter,
     StoredPart,
     refuse_input_options,
 )
-from jobrunner.formats.tables import TableWriter, read_pairs
+from jobrunner.formats.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
 
 
-class Parquet(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True):
+class Parquet(TableFormat, ColumnFormat, frozen=True):
     """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
 
     Python times have microsecond precision, so per-record functions fail on nanosecond values. With
     `nanoseconds="drop"`, all functions receive microseconds.
+
+    Output has two keyword-only options, which need a job that yields rows:
+
+    - `schema`: a `pyarrow.Schema`. A row that does not fit fails the job. By default it is inferred from all rows.
+    - `partition_by`: the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
     """
 
     columns: tuple[str, ...] = ()
@@ -42,6 +44,16 @@ class Parquet(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True):
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return ParquetReader(stream, byte_range, self)
 
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return ParquetRowWriter(stream, schema)
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        return read_table_rows(part, lambda file: pq.ParquetFile(file).iter_batches())
+
+    def row_reading_hint(self, parts: str) -> str:
+        polars = f"polars.read_parquet('{parts}'{', hive_partitioning=True' if self.partition_by else ''})"
+        return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
+
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return ParquetWriter(stream, schema)
 
@@ -49,7 +61,7 @@ class Parquet(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True):
         return read_pairs(part, lambda file: pq.ParquetFile(file).iter_batches())
 
     def check_output_options(self) -> None:
-        refuse_input_options(self)
+        refuse_input_options(self, "schema")
 
     def dataset_format(self, types: list[Any]) -> Any:
         return "parquet"
@@ -60,12 +72,50 @@ class Parquet(msgspec.Struct, ColumnFormat, OutputFormat, frozen=True):
 
 class ParquetWriter(TableWriter):
     def _new_writer(self, schema: pa.Schema) -> Any:
-        if "timedelta" in json.dumps(self._types):
-            raise BadOutput("Parquet has no type for a timedelta: use its total_seconds()")
-        try:
-            return pq.ParquetWriter(self._file, schema)
-        except pa.ArrowException as error:
-            raise BadOutput(f"Parquet has no type for pairs of {', '.join(map(str, schema.types))}: {error}") from error
+        return _open_writer(self._file, schema)
+
+
+class ParquetRowWriter(TableRowWriter):
+    """A writer of one row group for each batch. A field whose dicts are all empty is null: Parquet has no such type."""
+
+    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
+        self._has_empty = "struct<>" in str(schema.types)
+        if self._has_empty:
+            schema = pa.schema([field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema])
+        super().__init__(_open_writer(stream, schema))
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        if self._has_empty:
+            batch = pa.RecordBatch.from_arrays(list(map(_filled, batch.columns)), names=batch.schema.names)
+        super().write_batch(batch)
+
+
+def _filled(column: Any) -> Any:
+    """Replace the structs without fields in an array by nulls."""
+    kind = column.type
+    if pa.types.is_struct(kind) and not kind.num_fields:
+        return pa.nulls(len(column))
+    if pa.types.is_struct(kind):
+        children = list(map(_filled, column.flatten()))
+        return pa.StructArray.from_arrays(children, [field.name for field in kind], mask=column.is_null())
+    if pa.types.is_list(kind):
+        column = pa.concat_arrays([column])  # `from_arrays` rejects the offsets of a slice.
+        return pa.ListArray.from_arrays(column.offsets, _filled(column.values), mask=column.is_null())
+    return column
+
+
+def _open_writer(stream: BinaryIO, schema: pa.Schema) -> Any:
+    for field in schema:
+        if _has_duration(field.type):  # Other programs would read integers without a unit.
+            raise BadOutput(f"field {field.name!r}: Parquet has no type for a timedelta: use its total_seconds()")
+    try:
+        return pq.ParquetWriter(stream, schema)
+    except pa.ArrowException as error:
+        raise BadOutput(f"Parquet has no type for columns of {', '.join(map(str, schema.types))}: {error}") from error
+
+
+def _has_duration(kind: Any) -> bool:
+    return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
 
 
 class ParquetReader(ColumnarReader):

@@ -20,8 +20,9 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import FileInputFormat, InputFormat
-from jobrunner.formats.outputs import OutputFormat
-from jobrunner.spec.plan_values import FormatEntry
+from jobrunner.formats.outputs import BadOutput, OutputFormat
+from jobrunner.spec.plan_values import FormatEntry, OutputPlan
+from jobrunner.storage.partition_columns import check_partition_names
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -42,6 +43,7 @@ BUILT_IN = {
     "files": "jobrunner.formats.whole_files:Files",
 }
 ENTRY_POINT_GROUP = "jobrunner.formats"
+ROW_FORMATS = 'output_format="parquet", "csv", "jsonl" or "arrow"'
 
 _NAMES = {path: name for name, path in BUILT_IN.items()}
 _UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
@@ -63,7 +65,9 @@ def input_format(value: object) -> InputFormat:
 def output_format(value: object) -> OutputFormat:
     """Resolve a name or format object to an output format. Raises SpecError."""
     format: OutputFormat = _resolve("output_format", value, OutputFormat)
-    _require("output_format", format, OutputFormat, "open")
+    if not format.writes_rows():
+        _require("output_format", format, OutputFormat, "open")
+    check_partition_names(type(format).__name__, format.partitioning())
     extension = getattr(format, "extension", None)
     if not isinstance(extension, str) or not _EXTENSION.fullmatch(extension):
         found = f"{type(format).__name__} with extension {extension!r}"
@@ -77,6 +81,20 @@ def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str 
     for format in formats:
         if format.required_extra:
             format.required_extra.require(f"the format {type(format).__name__}", where=where)
+
+
+def row_output(plan: OutputPlan) -> OutputPlan:
+    """Return the plan with which an output's rows are written. Raises BadOutput if its format has no rows."""
+    if plan.format.writes_rows():
+        return plan
+    if not plan.is_printed:
+        raise BadOutput(
+            f"got rows, but the output format {type(plan.format).__name__} writes only (key, value) pairs: "
+            f"use {ROW_FORMATS}, or yield pairs"
+        )
+    format = output_format("jsonl")
+    extension = format.extension + plan.extension.removeprefix(plan.format.extension)
+    return msgspec.structs.replace(plan, format=format, extension=extension)
 
 
 def _resolve(key: str, value: object, kind: type) -> Any:
@@ -152,7 +170,13 @@ def describe_format(format: Any) -> dict[str, Any]:
     if type(format) is dict:
         return format
     if is_built_in(format):
-        return {"type": _NAMES[_path_of(format)], **msgspec.structs.asdict(format)}
+        options = msgspec.structs.asdict(format)
+        if hasattr(format, "described_schema"):
+            options["schema"] = format.described_schema()
+        for name in ("schema", "partition_by"):  # Older versions can read an output that does not use them.
+            if not options.get(name):
+                options.pop(name, None)
+        return {"type": _NAMES[_path_of(format)], **options}
     return {"type": _UNNAMED + _path_of(format)}
 
 

@@ -1,31 +1,104 @@
-"""The common part of table formats, which store pairs in the columns `key` and `value`.
+"""The common part of table formats, which store rows in their own columns, and pairs in the columns `key` and `value`.
 
-All part files of an output share one schema, although separate tasks write them. A writer starts from the schema of the
-sealed parts and widens it to fit its first pairs. Once all parts are sealed, the masters rerun the tasks whose schema
-is too narrow (`jobrunner.master.apply.transitions`).
+All part files of an output share one schema, although separate tasks write them. A writer of pairs starts from the
+schema of the sealed parts, widens it to fit all its pairs, and only then writes them; `rows.py` does the same for rows.
+Once all parts are sealed, the masters rerun the tasks whose schema is too narrow (`master.apply.transitions`).
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Any, BinaryIO
 
-from jobrunner.formats.lazy import np, object_reuse, pa, value_types
+from jobrunner.errors import SpecError
+from jobrunner.formats.inputs import NoRows, rows_of
+from jobrunner.formats.lazy import np, object_reuse, pa, row_values, value_types
 from jobrunner.formats.outputs import (
     BadOutput,
     ChunkedWriter,
     FileStats,
+    PartitionedFormat,
+    RowWriter,
     StoredPart,
 )
+from jobrunner.formats.spool import Spool, Workspace
 from jobrunner.spec.column_types import ColumnType, encode_schema, merge_types
+from jobrunner.storage.partition_columns import PARTITION_TYPES
 
-_ROWS = 1 << 16  # Rows per row group or record batch, and the sample size for type inference.
-_HELD_BYTES = 1 << 25  # Maximum size of the tables buffered until the schema is fixed.
+_ROWS = 1 << 16  # Rows per row group or record batch of pairs.
+_HELD_BYTES = 1 << 25  # Maximum size of the tables in memory. The others wait in a spool.
 _TABLE_BYTES = 1 << 10  # Memory overhead of an empty table.
+_READ_ROWS = 4_096
 _NAMES = ("key", "value")
 
 Types = list[ColumnType]  # The key type and the value type.
+
+
+class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
+    """Base class of the built-in formats with the keyword-only options `schema` and `partition_by`."""
+
+    schema: Any = None  # A pyarrow.Schema. In a decoded plan or manifest, it is serialized.
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.schema is None or _is_serialized(self.schema):
+            return
+        word = type(self).__name__
+        if not isinstance(self.schema, pa.Schema):
+            allowed = 'a pyarrow.Schema, such as pyarrow.schema([("id", "int64")])'
+            raise SpecError(f"{word}: found schema {self.schema!r:.200}, allowed: {allowed}")
+        names = self.schema.names
+        if len(set(names)) < len(names) or not set(names) > set(self.partition_by):
+            allowed = "different names, which include those of partition_by and at least one more"
+            raise SpecError(f"{word}: found a schema with the fields {names}, allowed: {allowed}")
+        for field in map(self.schema.field, self.partition_by):
+            if str(row_values.row_type(field.type)) not in PARTITION_TYPES:
+                found = f"partition_by {field.name!r} of type {field.type}"
+                raise SpecError(f"{word}: found {found}, allowed: text, integers and dates (date32)")
+
+    def row_schema(self) -> pa.Schema | None:
+        if _is_serialized(self.schema):
+            return row_values.decode_arrow_schema(self.schema["arrow"])
+        return self.schema
+
+    def described_schema(self) -> Any:
+        """Return `schema` as a JSON value."""
+        if self.schema is None or _is_serialized(self.schema):
+            return self.schema
+        return {"arrow": row_values.encode_arrow_schema(self.schema)}
+
+
+def _is_serialized(schema: Any) -> bool:
+    return type(schema) is dict and list(schema) == ["arrow"] and type(schema["arrow"]) is str
+
+
+class TableRowWriter(RowWriter):
+    """A writer of rows through a pyarrow writer that has `write_batch` and `close`."""
+
+    def __init__(self, writer: Any) -> None:
+        self._writer = writer
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        self._writer.write_batch(batch)
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+def read_table_rows(part: StoredPart, read_batches: Callable[[BinaryIO], Iterable[Any]]) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a part. `read_batches` reads the record batches of a file. Raises SpecError."""
+    with part.open() as file:
+        for batch in read_batches(file):
+            types = {name: part.columns.get(name, "null") for name in batch.schema.names}
+            restore = value_types.restorer(types, value_types.FROM_ARROW)
+            for start in range(0, len(batch), _READ_ROWS):
+                try:
+                    rows = rows_of(batch.slice(start, _READ_ROWS))
+                except NoRows as error:
+                    raise part.unreadable(f"{error}; read it with arrow()") from error
+                yield from map(restore, rows) if restore else rows
 
 
 class TableWriter(ChunkedWriter):
@@ -35,10 +108,12 @@ class TableWriter(ChunkedWriter):
         super().__init__(stream)
         self._pairs: tuple[list[Any], list[Any]] = [], []
         self._array_bytes = 0  # Estimated size of the numpy arrays in `_pairs`.
-        self._first: list[tuple[Types, Any]] = []  # Tables buffered until the schema is fixed.
-        self._first_rows = self._first_bytes = 0
+        workspace = getattr(stream, "workspace", None) or Workspace()
+        self._spool, self._progress = Spool(workspace), workspace.progress
+        self._spooled: list[tuple[Types, int]] = []  # With positions in the spool.
+        self._held: list[tuple[Types, Any]] = []  # With tables, which follow those in the spool.
+        self._held_bytes = 0
         self._types: Types = json.loads(schema) if schema else ["null", "null"]
-        self._writer: Any = None
 
     def _new_writer(self, schema: pa.Schema) -> Any:
         """Return a pyarrow writer on `_file` that has `write_table` and `close`. Raises BadOutput."""
@@ -64,45 +139,29 @@ class TableWriter(ChunkedWriter):
 
     def close(self) -> FileStats:
         self._flush()
-        if self._writer is None:
-            self._open(self._types)
-        self._writer.close()
+        schema = pa.schema(zip(_NAMES, map(value_types.arrow_type, self._types), strict=True))
+        writer = self._new_writer(schema)
+        spooled = ((types, self._spool.read(position)) for types, position in self._spooled)
+        for types, table in chain(spooled, self._held):
+            writer.write_table(pa.table(self._fitted(types, table.columns), schema=schema))
+            self._progress()
+        writer.close()
         return FileStats(schema=encode_schema(self._types))
 
     def _flush(self) -> None:
         pairs, self._pairs, self._array_bytes = self._pairs, ([], []), 0
-        if not pairs[0]:
-            return
-        types = [_type_of(values, name, pairs[0]) for values, name in zip(pairs, _NAMES, strict=True)]
-        if self._writer is None:
+        if pairs[0]:
+            types = self._merged([_type_of(values, name, pairs[0]) for values, name in zip(pairs, _NAMES, strict=True)])
             self._write(types, *_columns(pairs, types))
-        else:
-            self._check(types)
-            self._append(_columns(pairs, self._types))
 
     def _write(self, types: Types, keys: Any, values: Any) -> None:
-        if self._writer is not None:
-            self._check(types)
-            self._append(self._fitted(types, [keys, values]))
-            return
         self._types = self._merged(types)
         table = pa.table([keys, values], _NAMES)
-        self._first.append((types, table))
-        self._first_rows += len(table)
-        self._first_bytes += max(table.nbytes, _TABLE_BYTES)
-        if (self._first_rows >= _ROWS and "null" not in self._types) or self._first_bytes >= _HELD_BYTES:
-            self._open(self._types)
-
-    def _open(self, types: Types) -> None:
-        """Fix the schema and write the buffered tables. Raises BadOutput."""
-        self._types = types
-        self._schema = pa.schema(
-            [(name, value_types.arrow_type(kind)) for name, kind in zip(_NAMES, types, strict=True)]
-        )
-        self._writer = self._new_writer(self._schema)
-        tables, self._first = self._first, []
-        for table_types, table in tables:
-            self._append(self._fitted(table_types, table.columns))
+        self._held.append((types, table))
+        self._held_bytes += max(table.nbytes, _TABLE_BYTES)
+        if self._held_bytes >= _HELD_BYTES:
+            self._spooled += [(kinds, self._spool.add(held)) for kinds, held in self._held]
+            self._held, self._held_bytes = [], 0
 
     def _merged(self, types: Types) -> Types:
         """Return the current types widened to include `types`. Raises BadOutput if they are incompatible."""
@@ -110,10 +169,6 @@ class TableWriter(ChunkedWriter):
         if None in merged:
             self._refuse(types)
         return merged
-
-    def _check(self, types: Types) -> None:
-        if self._merged(types) != self._types:
-            self._refuse(types)
 
     def _refuse(self, types: Types) -> None:
         raise BadOutput(
@@ -131,9 +186,6 @@ class TableWriter(ChunkedWriter):
                 column = _column(list(map(restore, values)) if restore else values, kind, name, columns[0])
             fitted.append(column)
         return fitted
-
-    def _append(self, columns: list[Any]) -> None:
-        self._writer.write_table(pa.table(columns, schema=self._schema))
 
 
 def read_pairs(part: StoredPart, read_batches: Callable[[BinaryIO], Iterable[Any]]) -> Iterator[tuple[Any, Any]]:

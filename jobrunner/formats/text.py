@@ -44,7 +44,7 @@ from jobrunner.formats.outputs import (
     as_pair,
     refuse_input_options,
 )
-from jobrunner.spec.column_types import ColumnType
+from jobrunner.spec.column_types import ColumnType, encode_schema, merge_text_types
 
 _SPECIAL = re.compile(r"[\t\n\r\\]")
 _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
@@ -117,6 +117,27 @@ class NotingWriter(ChunkedWriter):
 
     def close(self) -> FileStats:
         return FileStats(types=self._notes.encoded())
+
+
+class NotingTexts:
+    """Base class of RowTexts, which records the types of the fields."""
+
+    def __init__(self) -> None:
+        self._types: dict[str, ColumnType] = {}
+
+    def _note(self, columns: dict[str, list[Any]]) -> None:
+        kinds = {name: value_types.noted_type(values) for name, values in columns.items()}
+        self._types = merge_text_types(self._types, kinds)
+
+    def encoded_types(self) -> str:
+        return encode_schema(self._types)
+
+
+def write_lines(stream: BinaryIO, lines: Any) -> None:
+    """Write the concatenated values of a string column without nulls. Undecodable input bytes are restored."""
+    offsets = np.frombuffer(lines.buffers()[1], np.int32)[lines.offset :]
+    data = lines.buffers()[2][int(offsets[0]) : int(offsets[len(lines)])].to_pybytes()
+    stream.write(encode_text(data.decode("utf-8", "surrogatepass")) if b"\xed" in data else data)
 
 
 def recorded_types(part: StoredPart) -> list[Any]:

@@ -1,7 +1,7 @@
-"""The task context available to user code: `task()`, `counter()` and `param()`.
+"""The task context available to user code: `task()`, `counter()`, `param()` and `named_output()`.
 
 A process has at most one current task. Map and reduce attempts set it while user code runs, including under
-`jobrunner.testing.run_inline`. Without a current task, all three functions raise OutsideTask.
+`jobrunner.testing.run_inline`. Without a current task, they raise OutsideTask.
 """
 
 import os
@@ -89,6 +89,27 @@ class Counter(msgspec.Struct):
         )
 
 
+class NamedOutput(msgspec.Struct, frozen=True):
+    """One of the outputs that `Job(outputs=...)` declares."""
+
+    name: str
+
+    def write(self, row: Any) -> None:
+        """Write a row (a dict, a dataclass or a pydantic model), or all rows of a pyarrow table or record batch.
+
+        The row is copied. It becomes part of the output only if the other results of this attempt do. Fails the job if
+        the name is not declared, or if a combine or partition function calls this.
+        """
+        current = task()
+        if current.output_names is None:
+            return
+        if self.name not in current.output_names:
+            allowed = ", ".join(current.output_names) or "none"
+            fix = f"declare it with Job(outputs={{{self.name!r}: JsonLines()}})"
+            raise Fatal(f"named_output: found {self.name!r}, allowed: {allowed}; {fix}")
+        current.write_named(self.name, row)
+
+
 @dataclass(slots=True)
 class Task:
     """The attempt running in this process."""
@@ -103,6 +124,9 @@ class Task:
     # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
+    # The named outputs, and the function that writes a row to one. None discards all rows, as when sampling the input.
+    output_names: tuple[str, ...] | None = field(default=None, init=False)
+    write_named: Callable[[str, Any], None] = field(default=lambda name, row: None, init=False)
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, param_texts: dict[str, str]) -> None:
@@ -238,6 +262,11 @@ def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
 def counter(name: str) -> Counter:
     """Return the running attempt's counter `name`, which starts at 0."""
     return task().counter(name)
+
+
+def named_output(name: str) -> NamedOutput:
+    """Return the output `name` of `Job(outputs=...)`, to which map and reduce functions can `write` rows."""
+    return NamedOutput(name)
 
 
 def param(name: str, default: Any = MISSING) -> Any:

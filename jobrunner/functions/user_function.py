@@ -2,6 +2,7 @@
 
     map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count(), also of keys
     the same for a @batch function           a table
+    the last function of a job               or rows, or a table with any columns
     partition                                a reducer index
 
 A generator may also return pairs, which follow those that it yielded.
@@ -34,7 +35,8 @@ from jobrunner.functions.slot_state import slot_state
 _PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
 _CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
-_TABLE = "a pa.RecordBatch or pa.Table with columns key and value"
+_ONE_ROW = "for one row write `yield row`, or return [row]"
+_TABLE = "a pa.RecordBatch or pa.Table"
 
 
 class BadPair(TaskError):
@@ -171,10 +173,14 @@ def _remedy(result: Any, *, counted: bool) -> str | None:
         return "define the map function itself with `async def`, and await this; functools.partial() binds arguments"
     if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
         return "only a @batch function may return tables, and they must be pyarrow tables"
+    if hasattr(type(result), "model_dump"):  # Iterating over a pydantic model would yield its fields as pairs.
+        return _ONE_ROW
+    if hasattr(type(result), "__dataclass_fields__") and not isinstance(result, Iterable):
+        return _ONE_ROW
     if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
         return f"for one write {one}"
     if isinstance(result, Mapping):
-        return "return list(it) for its keys" if counted else "return its .items()"
+        return "return list(it) for its keys" if counted else f"return its .items(); {_ONE_ROW}"
     if isinstance(result, tuple) and (len(result) == 2 or (counted and result)):  # One pair, or two items?
         return f"for one write {one}; for several return a list of them"
     return None

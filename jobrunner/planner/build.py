@@ -166,6 +166,7 @@ _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
 _LOGGED_SHARE = 16
+_NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side stage.
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 
 
@@ -299,9 +300,15 @@ def build_plan(
             raise SpecError(
                 "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
             )
-        if spec.has_reduce:
+        if spec.has_reduce and not spec.named_outputs:  # Otherwise the side stage writes them.
             stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1)
+    if spec.named_outputs:
+        stages = _with_side_stages(spec, stages)
     formats = {one.output: output_format(one.output_format or spec.output_format) for one in spec.stages if one.output}
+    formats |= spec.named_outputs
+    if compression != "none" and not any(format.is_text for format in formats.values()):
+        found = f"{compression} with {type(formats[MAIN_OUTPUT]).__name__}"
+        raise SpecError(f"output.compression: found {found}, allowed: only with line-based formats")
     outputs = {name: _output(spec, format, target, compression) for name, format in formats.items()}
     entries = tuple(manifest_entry(name, format) for name, format in formats.items())
     return JobPlan(
@@ -317,6 +324,7 @@ def build_plan(
         brings_files=brings_files,
         output=msgspec.structs.replace(outputs[MAIN_OUTPUT], formats=entries),
         outputs=outputs if len(outputs) > 1 else {},
+        named_outputs=tuple(spec.named_outputs),
         attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
         output_settings=settings.output,
         storage=settings.storage,
@@ -324,13 +332,8 @@ def build_plan(
 
 
 def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
-    """Build the output plan. Raise SpecError if compression is requested for a format that does not support it."""
-    if compression != "none" and not format.is_text:
-        raise SpecError(
-            f"output.compression: found {compression} with {type(format).__name__}, allowed: "
-            "only with line-based formats"
-        )
-    extension = format.extension + _COMPRESSED[compression]
+    """Build the output plan. `compression` applies only to line-based formats."""
+    extension = format.extension + (_COMPRESSED[compression] if format.is_text else "")
     return OutputPlan(
         target.url,
         spec.if_exists,
@@ -344,6 +347,7 @@ def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compressi
         has_sentinel=True,
         hides_parts=True,
         is_on_overlay=is_on_overlay(target.url),
+        is_printed=spec.is_printed,
     )
 
 
@@ -376,7 +380,8 @@ def build_stages(spec: JobSpec, split_counts: Mapping[str, int]) -> list[StageSp
         splits += 0 if node.parents else tasks
     graph = list(stages.values())
     check_graph(graph)
-    if any(node.parents != (before.name,) or node.broadcasts for before, node in pairwise(spec.stages)):
+    has_side_stages = bool(spec.named_outputs) and len(graph) > 1
+    if has_side_stages or any(one.parents != (before.name,) or one.broadcasts for before, one in pairwise(spec.stages)):
         return graph
     previous = [StageName(""), *(stage.name for stage in graph)]
     return [StageSpec(one.name, one.kind, one.tasks, one.final, previous[at]) for at, one in enumerate(graph)]
@@ -408,6 +413,30 @@ def _stage_plans(
         )  # fmt: skip
         parts[stage.output] += stage.tasks if stage.final else 0
     return plans
+
+
+def _with_side_stages(spec: JobSpec, stages: list[StagePlan]) -> list[StagePlan]:
+    """Append a final stage for each stage that writes block files, to write the rows of its named outputs.
+
+    Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
+    """
+    result, sides = list(stages), list[StagePlan]()
+    partitions = sum(stage.tasks for stage in stages if stage.final)
+    for position, (node, stage) in enumerate(zip(spec.stages, stages, strict=True)):
+        if stage.final or node.has_builtin_reducer:
+            continue
+        tasks = 1 if node.is_reduce else stage.shuffle.reducers  # All consumers must expect the same partitioning.
+        result[position] = msgspec.structs.replace(stage, side_partitions=tasks)
+        name = f"{stage.name}.named" if len(stage.name) <= _NAME_CHARS_MAX else f"{position}.named"
+        sides.append(
+            StagePlan(
+                StageName(name), TaskKind.REDUCE, tasks, final=True, edges=(Edge(stage.name, EdgeKind.SHUFFLE),),
+                output=next(iter(spec.named_outputs)), step=stage.step, first_partition=partitions, is_side=True,
+                shuffle=msgspec.structs.replace(stage.shuffle, reducers=tasks, sort_values=False, cuts=None),
+            )
+        )  # fmt: skip
+        partitions += tasks
+    return [*result, *sides]
 
 
 def plan_shuffle(

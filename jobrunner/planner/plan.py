@@ -126,6 +126,9 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
     first_partition: int = 0  # Of a final stage: the number of tasks in all earlier final stages.
     first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
+    # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
+    side_partitions: int = 0
+    is_side: bool = False
 
     @property
     def spec(self) -> StageSpec:
@@ -151,6 +154,7 @@ class JobPlan(CommitPlan, frozen=True):
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
+    named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
 
     @property
     def input(self) -> InputPlan:

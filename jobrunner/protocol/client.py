@@ -1,6 +1,5 @@
 """Messages between clients and masters: job submission, status and history, and cluster status."""
 
-import re
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Annotated
@@ -13,6 +12,8 @@ from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
     INPUT_PATHS_MAX,
     MAIN_OUTPUT,
+    OUTPUT_NAME,
+    OUTPUT_NAMES,
     InputPath,
     JobSkew,
     Message,
@@ -54,7 +55,6 @@ SOURCES_MAX = 20
 
 
 EDGES_MAX = 12  # Per stage. The map output locations of all edges of an attempt must fit one packet to its slot.
-_OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
 
 
 class EdgeKind(StrEnum):
@@ -147,9 +147,8 @@ def _check_node(stage: StageSpec, splits_before: int) -> None:
         raise SpecError(f"stage {stage.name}: found {len(stage.edges)} edges, allowed: up to {EDGES_MAX} distinct ones")
     if stage.first_split != (splits_before if stage.reads_splits else 0) or (kinds and stage.locations):
         raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")
-    if not _OUTPUT_NAME.fullmatch(stage.output):
-        allowed_names = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
-        raise SpecError(f"stage {stage.name}: found output {stage.output[:100]!r}, allowed: {allowed_names}")
+    if not OUTPUT_NAME.fullmatch(stage.output):
+        raise SpecError(f"stage {stage.name}: found output {stage.output[:100]!r}, allowed: {OUTPUT_NAMES}")
 
 
 def _check_edge(stage: StageSpec, edge: Edge, earlier: Mapping[StageName, StageSpec]) -> None:

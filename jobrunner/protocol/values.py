@@ -1,5 +1,6 @@
 """Base classes of messages, and types shared by several protocols."""
 
+import re
 from enum import StrEnum
 from typing import Annotated
 
@@ -53,6 +54,8 @@ def parse_priority(text: str) -> Priority:
 
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
+OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
+OUTPUT_NAMES = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 WARNING_PREFIX = "jobrunner.warning."  # A counter whose name is this prefix and a warning for the submitter.
 
 
@@ -138,7 +141,10 @@ class DenialKind(StrEnum):
 
 
 class OutputFile(Value, frozen=True, omit_defaults=True):
-    """A closed and synced file written by an attempt. `file` is also its name in the final output."""
+    """A closed and synced file written by an attempt. `file` is also its name in the final output.
+
+    Of an attempt's files with rows, only the first of each output has `types` and `schema`.
+    """
 
     output: str  # The name of one of the job's outputs, or "_bad_records".
     file: str
@@ -147,6 +153,7 @@ class OutputFile(Value, frozen=True, omit_defaults=True):
     checksum: str  # "algorithm:hex", such as "crc32:0a1b2c3d".
     types: str = ""  # Column types of keys and values as JSON. "" if the format does not separate the two.
     schema: str = ""  # Column types of a table as JSON. All tables of an output must share one schema.
+    count: int = 0  # If not 0, this is a summary of so many files (see commit/listing.py). Needs log level 4.
 
 
 class HostInfo(Value, frozen=True):

@@ -317,6 +317,11 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     after: Token = Token(0)  # Start once the attempt with this token succeeds on this worker; drop otherwise.
     check: int | None = None  # The paths to check first. None: the masters are too old to understand denials.
     edges: tuple[EdgeInput, ...] = ()  # Replaces `reads`, `version` and `share` in a job that is not linear.
+    schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
+
+    @property
+    def schema_bytes(self) -> int:
+        return sum(len(schema.encode()) for schema in (self.schema, *self.schemas.values()))
 
     @property
     def inputs(self) -> tuple[EdgeInput, ...]:

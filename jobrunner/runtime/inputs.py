@@ -11,16 +11,16 @@ import pyarrow as pa
 
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.formats.outputs import PartWriter, writing
+from jobrunner.formats.rows import RowBuffer
+from jobrunner.formats.spool import Workspace
 from jobrunner.formats.values.batches import NoColumns, batches_of
 from jobrunner.functions.context import SharedSplit, SplitInfo, Task
-from jobrunner.ids import AttemptId
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.runtime import ipc
@@ -138,11 +138,12 @@ def _pair_batches(pairs: list[tuple[Any, Any]]) -> Iterator[Any]:
         raise TaskError(f"{reason}; remove @batch from the map function to process them individually") from error
 
 
-def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task) -> FetchedRuns:
+def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task, *, first_partition: int = 0) -> FetchedRuns:
     """Fetch the map output of all edges of an attempt into memory and its scratch directory.
 
     The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
-    runs of broadcast edges go to `task.broadcasts` instead. Raise LostOutput, Denied or OSError.
+    runs of broadcast edges go to `task.broadcasts` instead. Over a shuffle edge, task N reads partition
+    `first_partition + N`. Raise LostOutput, Denied or OSError.
     """
     make_directories(Path(run.scratch), levels=2)  # <job>/<slot>
     edges = run.start.inputs
@@ -150,7 +151,7 @@ def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task) -> Fet
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
     runs, digests, size = list[Run](), [], 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
-        fetched = _fetch_edge(run, edge, outputs, limits, task.progress)
+        fetched = _fetch_edge(run, edge, outputs, limits, task.progress, first_partition)
         digests.append(fetched.input_digest)
         size += fetched.bytes
         if edge.is_broadcast:
@@ -162,12 +163,13 @@ def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task) -> Fet
 
 
 def _fetch_edge(
-    run: ipc.ExecuteAttempt, edge: EdgeInput, outputs: ipc.Outputs, limits: ShufflePlan, progress: Callable[[], None]
-) -> FetchedRuns:
+    run: ipc.ExecuteAttempt, edge: EdgeInput, outputs: ipc.Outputs, limits: ShufflePlan, progress: Callable[[], None],
+    first_partition: int,
+) -> FetchedRuns:  # fmt: skip
     share = edge.share
     return fetch_runs(
         msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
-        share.reducer if share else run.start.attempt.partition,
+        share.reducer if share else first_partition + run.start.attempt.partition,
         range(share.first, share.last) if share else None,
         own_directory=run.directory_id,
         blocks_root=Path(run.directory, "blocks"),
@@ -199,15 +201,14 @@ class TaskStorage:
             plan.output_partition(start.attempt), start.attempt.attempt, start.token
         )
 
-    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter) -> AbstractContextManager[PartWriter]:
-        return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema)
+    def write_part(
+        self, plan: JobPlan, start: Start, file: OutputWriter, workspace: Workspace
+    ) -> AbstractContextManager[PartWriter]:
+        return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema, workspace)
+
+    def buffer_rows(self, plan: JobPlan, start: Start, output: str, buffer: RowBuffer) -> RowBuffer:
+        """Return the buffer through which an attempt writes rows to an output."""
+        return buffer
 
 
 FILES = TaskStorage()
-
-
-def create_part(files: AttemptFiles, plan: JobPlan, attempt: AttemptId) -> OutputWriter:
-    """Create the part file of an attempt. In a job with several outputs, it is in its output's subdirectory."""
-    stage = plan.stage(attempt.stage)
-    name = part_name(stage.first_part + attempt.partition, plan.output_of(attempt).extension)
-    return files.create(f"{stage.output}/{name}" if plan.outputs else name, stage.output)

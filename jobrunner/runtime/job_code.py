@@ -112,8 +112,8 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     plan = code.plan_with_formats()
     outputs = [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras([*(source.format for source in plan.sources), *outputs], where="on this worker")
-    for source in plan.sources:
-        for module in source.format.preload:
+    for format in (*(source.format for source in plan.sources), *outputs):
+        for module in format.preload:
             importlib.import_module(module)
     if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array

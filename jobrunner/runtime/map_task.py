@@ -19,7 +19,7 @@ from jobrunner.files import empty_directory
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.lines import BatchReader, count_lines
-from jobrunner.formats.outputs import BadOutput, describe
+from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.keys import UnsupportedKey
@@ -29,8 +29,8 @@ from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
-from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, create_part, fetch_input
-from jobrunner.runtime.reduce_task import bad_records_run, write_bad_records
+from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
+from jobrunner.runtime.outputs import FinalOutputs, SidePartitions
 from jobrunner.runtime.user_code import (
     ProgressMeter,
     RecordCursor,
@@ -45,7 +45,7 @@ from jobrunner.shuffle.files.blocks import block_file
 from jobrunner.shuffle.kernels.groups import Groups, read_once
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.shuffle.timing import phase, phased, stopwatch
+from jobrunner.shuffle.timing import phased, stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
 
 _BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
@@ -100,6 +100,10 @@ def _map_to_blocks(
     run: ipc.ExecuteAttempt, plan: JobPlan, shuffle: ShufflePlan, code: StepCode, mapper: "MapRunner", input_digest: int
 ) -> MapDone:
     attempt, token = run.start.attempt, run.start.token
+    side = SidePartitions(plan, run.start, mapper.task)
+    results = mapper.tables() if mapper.function.batch else mapper.results()
+    if plan.named_outputs and (code.combine is not None or code.partition is not None):
+        results = side.named.only_in(results)
     writer = MapOutputWriter(
         run.scratch,
         block_file(run.directory + "/blocks", attempt, token),
@@ -113,13 +117,14 @@ def _map_to_blocks(
         cuts=shuffle.cuts,
         groups=Groups(StepTimer(mapper.task.progress)),
     )
-    mapper.write_to(writer)
+    mapper.write_to(writer, results)
     mapper.task.progress()
-    bad = bad_records_run(mapper.bad.lines(), shuffle) if plan.input.keeps_bad_records else None
-    if writer.empty and not (bad and len(bad.rows)):  # Write no file: reducers skip outputs of 0 bytes.
+    side_partitions, has_side_rows = side.partitions(mapper.bad.lines())
+    if writer.empty and not has_side_rows:  # Write no file: reducers skip outputs of 0 bytes.
         return MapDone(attempt, token, 0, 0, 0, mapper.all_counters(), input_digest)
-    summary = writer.finish(mapper.counters, input_digest, bad)
+    summary = writer.finish(mapper.counters, input_digest, side_partitions)
     stopwatch.moved("write", summary.bytes)
+    side.named.flush()  # A partition function may have tried to write.
     counters = mapper.all_counters()
     return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, counters, input_digest, summary.weights)
 
@@ -128,16 +133,12 @@ def _map_to_output(
     run: ipc.ExecuteAttempt, plan: JobPlan, mapper: "MapRunner", input_digest: int, storage: TaskStorage
 ) -> OutputDone:
     attempt, token = run.start.attempt, run.start.token
-    with storage.open_attempt(plan, run.start) as output:
-        file = create_part(output, plan, attempt)
-        with mapper.locate_errors(), storage.write_part(plan, run.start, file) as writer:
-            writer.write_pairs(mapper.pairs())
-        describe(file, writer)
-        write_bad_records(output, attempt.partition, (line for _, line in mapper.bad.lines()))
-        mapper.task.progress()
-        with phase("sync"):
-            files = output.seal()
-    stopwatch.moved("sync", sum(file.bytes for file in files))
+    with storage.open_attempt(plan, run.start) as staged:
+        outputs = FinalOutputs(plan, run.start, mapper.task, storage, staged)
+        mapper.write_output(outputs)
+        for _, line in mapper.bad.lines():
+            outputs.write_bad_record(line, part=attempt.partition)
+        files = outputs.seal()
     return OutputDone(attempt, token, files, input_digest, mapper.all_counters())
 
 
@@ -153,19 +154,27 @@ class MapRunner:
         self._cursor = RecordCursor()
         self._meter = ProgressMeter(task.progress)
         self._records = 0
-        self._written = 0  # Pairs written by `write_to`. The meter counts all others.
+        self._written = 0  # Records that the meter has not counted.
 
-    def write_to(self, writer: MapOutputWriter) -> None:
-        """Write the function's results to the shuffle. Errors include the record position."""
+    def write_to(self, writer: MapOutputWriter, results: Iterator[Any]) -> None:
+        """Write `tables()` or `results()` to the shuffle. Errors include the record position."""
         with self.locate_errors():
             if self.function.batch:
-                for table in self.tables():
+                for table in results:
                     self._written += writer.add_table(table)
             elif self.function.counted:
-                self._written += writer.add_counted(self.results(), self.task.progress)
+                self._written += writer.add_counted(results, self.task.progress)
             else:
-                self._written += writer.add(self.results(), self.task.progress)
+                self._written += writer.add(results, self.task.progress)
             writer.end()
+
+    def write_output(self, outputs: FinalOutputs) -> None:
+        """Write the function's results to the job's output. Errors include the record position."""
+        with self.locate_errors():
+            if self.function.batch:
+                self._written += outputs.write_tables(self.tables())
+            else:
+                outputs.write(self._meter.watch(self.results()))
 
     def results(self) -> Iterator[Any]:
         """Yield the results of setup(), of the function for each record, and of close().

@@ -7,18 +7,17 @@
 All input is fetched before user code runs, so lost map output is detected before any work is wasted.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
 from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
-from jobrunner.formats.outputs import BadOutput, PartWriter, describe
+from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
-from jobrunner.functions.keys import UnsupportedKey, encode_keys
+from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
 from jobrunner.functions.user_function import BadPair, function_name
 from jobrunner.planner.code_bundle import StepCode
@@ -26,18 +25,18 @@ from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
-from jobrunner.runtime.inputs import FILES, TaskStorage, create_part, fetch_input
+from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
+from jobrunner.runtime.outputs import FinalOutputs, SidePartitions
 from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
-from jobrunner.shuffle.files.runs import RowsRun, Run
-from jobrunner.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
+from jobrunner.shuffle.files.runs import Run
+from jobrunner.shuffle.kernels.columns import plain_cells, plain_columns
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
-from jobrunner.shuffle.kernels.sorting import sort_order
 from jobrunner.shuffle.map_side.writer import NO_ROWS, MapOutputWriter, write_block
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
-from jobrunner.shuffle.timing import phase, stopwatch
+from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
 
 
@@ -47,46 +46,26 @@ def _limits(plan: JobPlan, run: ipc.ExecuteAttempt) -> ShufflePlan:
     return plan.stage(start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage).shuffle
 
 
-def is_bad_records_task(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
-    """Return whether this attempt belongs to the extra reduce task that writes bad records."""
-    return plan.input.keeps_bad_records and run.start.attempt.partition == _limits(plan, run).reducers
+def _reads_side_partition(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
+    """Return whether an attempt belongs to a side stage, or is the extra reduce task that writes bad records."""
+    stage = plan.stage(run.start.attempt.stage)
+    return stage.is_side or (plan.input.keeps_bad_records and run.start.attempt.partition == stage.shuffle.reducers)
 
 
-def bad_records_run(lines: Sequence[tuple[str, str]], limits: ShufflePlan) -> RowsRun:
-    """Build the map output partition that holds the bad records."""
-    keys, values = zip(*lines, strict=True) if lines else ((), ())
-    rows = make_rows(encode_keys(list(keys)), value_column(list(values)))
-    return RowsRun(rows, sort_order(rows.column("key")), limits)
-
-
-def reduce_bad_records(
-    run: ipc.ExecuteAttempt,
-    plan: JobPlan,
-    scratch: Path,
-    task: Task,
-    on_fetched: Callable[[], None],
-    storage: TaskStorage,
+def _write_side_partition(
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
 ) -> OutputDone:
-    """Write the bad records of all maps, ordered by file and position. Raises LostOutput, OSError."""
-    fetched = fetch_input(run, _limits(plan, run), task)
+    """Write named outputs and bad records from the previous stage. Raises BadOutput, LostOutput, OSError."""
+    attempt, stage = run.start.attempt, plan.stage(run.start.attempt.stage)
+    fetched = fetch_input(run, stage.shuffle, task, first_partition=stage.tasks if stage.is_side else 0)
     on_fetched()
     stopwatch.switch("reduce")
-    attempt, token = run.start.attempt, run.start.token
-    with storage.open_attempt(plan, run.start) as output:
-        rows = merge_all(fetched.runs, _limits(plan, run), scratch, None)
-        write_bad_records(output, 0, (line for some in rows for _, line in pairs_of(some)))
-        task.progress()
-        with phase("sync"):
-            files = output.seal()
-    return OutputDone(attempt, token, files, fetched.input_digest, stopwatch.counters("reduce"))
-
-
-def write_bad_records(output: AttemptFiles, part: int, lines: Iterable[str]) -> None:
-    """Write a bad-records file to the attempt's output, unless `lines` is empty."""
-    file = None
-    for line in lines:
-        file = file or output.create(f"{BAD_RECORDS}/{part_name(part, '.jsonl')}", BAD_RECORDS)
-        file.write(f"{line}\n".encode(), 1)
+    with storage.open_attempt(plan, run.start) as staged:
+        outputs = FinalOutputs(plan, run.start, task, storage, staged)
+        for rows in merge_all(_watched(fetched.runs, task), stage.shuffle, Path(run.scratch), None):
+            outputs.write_side_partition(pairs_of(rows))
+        files = outputs.seal()
+    return OutputDone(attempt, run.start.token, files, fetched.input_digest, stopwatch.counters("reduce"))
 
 
 def run_reduce(
@@ -107,8 +86,8 @@ def run_reduce(
     scratch = Path(run.scratch)
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
     try:
-        if is_bad_records_task(plan, run):
-            return reduce_bad_records(run, plan, scratch, task, on_fetched, storage)
+        if _reads_side_partition(plan, run):
+            return _write_side_partition(run, plan, task, on_fetched, storage)
         fetched = fetch_input(run, _limits(plan, run), task)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
@@ -187,24 +166,19 @@ def _reduce_to_output(
 ) -> OutputDone:
     attempt, token, limits, scratch = run.start.attempt, run.start.token, _limits(plan, run), Path(run.scratch)
     runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
-    with storage.open_attempt(plan, run.start) as output:
-        file = create_part(output, plan, attempt)
+    with storage.open_attempt(plan, run.start) as staged:
+        outputs = FinalOutputs(plan, run.start, task, storage, staged)
         with (
             name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
             _name_key_in_errors(groups),
-            storage.write_part(plan, run.start, file) as writer,
         ):
             if gives_rows(code.reduce) and not limits.sort_values:
-                _write_rows(writer, reduce_rows(runs, code.reduce, limits, scratch))
+                records = _write_rows(outputs, reduce_rows(runs, code.reduce, limits, scratch))
             else:
-                pairs = reduce_partition(runs, code.reduce, limits, scratch, groups)
-                writer.write_pairs(ProgressMeter(task.progress).watch(pairs))
-        describe(file, writer)
-        task.progress()
-        with phase("sync"):
-            files = output.seal()
-    stopwatch.moved("sync", sum(file.bytes for file in files))
-    counters = _counters(task, writer.records) | stopwatch.counters("reduce")
+                results = reduce_partition(runs, code.reduce, limits, scratch, groups)
+                records = outputs.write(ProgressMeter(task.progress).watch(results))
+        files = outputs.seal()
+    counters = _counters(task, records) | stopwatch.counters("reduce")
     return OutputDone(attempt, token, files, fetched.input_digest, counters)
 
 
@@ -214,7 +188,7 @@ def _reduce_to_block(
     """Write the output for the next step: a block file with one partition, ordered by key."""
     attempt, token, limits = run.start.attempt, run.start.token, _limits(plan, run)
     path = block_path(Path(run.directory, "blocks"), attempt, token)
-    output = _RowCounter()
+    output, side = _RowCounter(), SidePartitions(plan, run.start, task)
     runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
 
     def counters() -> dict[str, int]:
@@ -224,14 +198,16 @@ def _reduce_to_block(
         name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadPair, BadValue, UnsupportedKey),
         _name_key_in_errors(groups),
     ):
-        if gives_rows(code.reduce) and not limits.sort_values:
+        if gives_rows(code.reduce) and not limits.sort_values and not plan.stage(attempt.stage).side_partitions:
             rows = output.watch(reduce_rows(runs, code.reduce, limits, scratch))
             summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
         else:
             writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits, is_reduced=False)
             pairs = reduce_partition(runs, code.reduce, limits, scratch, groups)
             output.rows = writer.add(pairs, task.progress)
-            summary = writer.finish(counters, fetched.input_digest) if not writer.empty else NO_ROWS
+            side_partitions, has_side_rows = side.partitions()
+            is_empty = writer.empty and not has_side_rows
+            summary = NO_ROWS if is_empty else writer.finish(counters, fetched.input_digest, side_partitions)
     stopwatch.moved("reduce", summary.bytes)
     all_counters = counters() | stopwatch.counters("reduce")
     return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, all_counters, fetched.input_digest)
@@ -245,14 +221,19 @@ def _watched(runs: Sequence[Run], task: Task) -> list[Run]:
     return [WatchedRun(run, task.progress) for run in runs]
 
 
-def _write_rows(writer: PartWriter, batches: Iterator[Any]) -> None:
-    """Write rows, in columnar form if the format supports it."""
-    for rows in batches:
-        if writer.accepts_cells and (cells := plain_cells(rows)) and writer.write_cells(*cells):
-            continue
-        columns = plain_columns(rows)
-        if columns is None or not writer.write_columns(*columns):
-            writer.write_pairs(pairs_of(rows))
+def _write_rows(outputs: FinalOutputs, batches: Iterator[Any]) -> int:
+    """Write shuffle rows as pairs, in columnar form if the format supports it, and return their number."""
+    first = next(filter(len, batches), None)
+    if first is None:
+        return outputs.write(())
+    with outputs.writing_pairs() as writer:
+        for rows in chain((first,), batches):
+            if writer.accepts_cells and (cells := plain_cells(rows)) and writer.write_cells(*cells):
+                continue
+            columns = plain_columns(rows)
+            if columns is None or not writer.write_columns(*columns):
+                writer.write_pairs(pairs_of(rows))
+    return writer.records
 
 
 class WatchedRun:

@@ -4,7 +4,7 @@ A map rereads its split, which must be unchanged. A reduce first reruns all maps
 they depend on. `run_inline` uses the same mechanism to run a whole job.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -70,12 +70,14 @@ class LocalAttempts:
         self._done: dict[AttemptId, MapDone] = {}
         (home / "blocks").mkdir()
 
-    def run(self, attempt: AttemptId, *, schema: str = "") -> MapDone | OutputDone:
-        """Run an attempt after its upstream tasks. `schema` is the schema of the tables written so far."""
+    def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapDone | OutputDone:
+        """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
         spec = self._specs[attempt.stage]
         edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.inputs)
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
-        start = Start(attempt, Token(len(self._done) + 1), spec.kind, blob_hash(b""), schema=schema, edges=edges)
+        others, token = dict(schemas or {}), Token(len(self._done) + 1)
+        schema = others.pop(spec.output, "")
+        start = Start(attempt, token, spec.kind, blob_hash(b""), schema=schema, edges=edges, schemas=others)
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,

@@ -7,6 +7,10 @@
     "json"                               dicts, lists, strings and numbers, as decoded from JSON
     "mixed"                              values whose type cannot be recovered from their text
 
+A schema of pairs is a list of the key's and the value's type. A schema of rows (log level 4) is a dict type whose keys
+keep their order. It may also have sized numbers, such as "int32" and "float32", and "arrow NAME DATA" for any other
+Arrow type.
+
 Each task records the types of its own part of the output. `merge_types` computes the common type of all parts.
 
 This module is part of the masters' replicated state machine. Changing its behaviour requires a new log level.
@@ -26,12 +30,18 @@ SCALARS = frozenset(
 
 SCALE = 18  # Default decimal scale, as in Spark. It leaves 20 digits before the point.
 
+NO_PAIRS = '["null","null"]'  # The schema of an empty part, written before the job's results are known to be rows.
+
+WHOLE_ROW = "\n"  # In the schema of JSON lines, the column that stands for all fields except partition columns.
+
 DEPTH_MAX = 128  # Maximum nesting depth of a type.
 
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 _BRACKET = re.compile(r"[\[\]{}]")
 _DECIMAL = re.compile(r"decimal -?[0-9]{1,18}")
 _INTEGERS = ("int", "uint", "bigint")
+_BY_SIZE = (("int8", "int16", "int32", "int"), ("uint8", "uint16", "uint32", "uint"), ("float16", "float32", "float"))
+_WIDEST = {name: "float" if "float" in names else "int" for names in _BY_SIZE for name in names[:-1]}
 
 
 def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
@@ -42,8 +52,13 @@ def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
     return merged
 
 
+def is_row_schema(text: str) -> bool:
+    """Return whether a valid schema describes rows instead of pairs."""
+    return text.startswith("{")
+
+
 def is_schema(text: str) -> bool:
-    """Return whether a string is a valid JSON list of column types."""
+    """Return whether a string is a valid schema, as JSON."""
     brackets = _BRACKET.findall(_STRING.sub("", text))
     # Check the depth explicitly: the recursion limit varies between processes, and all masters must agree.
     if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets), default=0) > DEPTH_MAX:
@@ -53,7 +68,7 @@ def is_schema(text: str) -> bool:
         encode_schema(types).encode()  # JSON can contain lone surrogates.
     except ValueError:
         return False
-    return isinstance(types, list) and all(map(_is_type, types))
+    return _is_type(types) if is_row_schema(text) else isinstance(types, list) and all(map(_is_type, types))
 
 
 def _is_type(kind: object) -> bool:
@@ -65,19 +80,83 @@ def _is_type(kind: object) -> bool:
 
 
 def merge_schemas(one: str, other: str) -> str | None:
-    """Merge two JSON-encoded table schemas. Return None if they are incompatible."""
+    """Merge two JSON-encoded table schemas. Return None if they are incompatible.
+
+    Rows prevail over pairs. The tasks with the other schema are then rerun, and fail unless they have no pairs.
+    """
     if one == other or not one or not other:
         return one or other
     if not (is_schema(one) and is_schema(other)):
         return None
     ones, others = json.loads(one), json.loads(other)
+    if is_row_schema(one) != is_row_schema(other):
+        return one if is_row_schema(one) else other
+    if is_row_schema(one):
+        fields = merge_row_types(ones, others)
+        return None if fields is None else encode_schema(fields)
     if len(ones) != len(others):
         return None
     merged = [merge_types(pair) for pair in zip(ones, others, strict=True)]
     return None if None in merged else encode_schema(merged)
 
 
-def encode_schema(types: list[ColumnType]) -> str:
+def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
+    """Like `merge_types`, for the types of rows. Fields keep their order in `one`, and if possible that in `other`."""
+    if one == other or other == "null":
+        return one
+    if one == "null":
+        return other
+    if isinstance(one, dict) and isinstance(other, dict):
+        names = _merge_names(one, other)
+        fields = {name: merge_row_types(one.get(name, "null"), other.get(name, "null")) for name in names}
+        return None if None in fields.values() else fields
+    if isinstance(one, str) and isinstance(other, str):
+        names = next((list(names) for names in _BY_SIZE if one in names and other in names), [])
+        if names:
+            return max(one, other, key=names.index)
+        one, other = _WIDEST.get(one, one), _WIDEST.get(other, other)
+        return one if one == other else _merge_scalars(one, other)
+    if isinstance(one, list) and isinstance(other, list) and len(one) == len(other) == 2:
+        item = merge_row_types(one[1], other[1])
+        return None if item is None else ["list", item]
+    return None
+
+
+def _merge_names(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> list[str]:
+    """Insert each new name before the known name that follows it, or else at the end."""
+    before: dict[str, list[str]] = {}
+    new: list[str] = []
+    for name in other:
+        if name in one:
+            before[name], new = new, []
+        else:
+            new.append(name)
+    return [name for known in one for name in (*before.get(known, ()), known)] + new
+
+
+def merge_text_types(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> dict[str, ColumnType]:
+    """Merge the original types of fields that were written as text. A field without a common type is "mixed"."""
+    names = _merge_names(one, other)
+    return {name: _merge(one.get(name, "null"), other.get(name, "null")) or "mixed" for name in names}
+
+
+def describe_conflict(one: ColumnType, other: ColumnType, path: str = "") -> str:
+    """Name the field that keeps two types of rows from being merged, and its types. `path` names the types' field."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        name = next(name for name in one if merge_row_types(one[name], other.get(name, "null")) is None)
+        return describe_conflict(one[name], other[name], f"{path}.{name}" if path else name)
+    if isinstance(one, list) and isinstance(other, list) and len(one) == len(other) == 2:
+        return describe_conflict(one[1], other[1], path)
+    return f"field {path!r} has values of type {shown_type(one)} and of type {shown_type(other)}"
+
+
+def shown_type(kind: ColumnType) -> str:
+    if isinstance(kind, str):
+        return kind.removeprefix("arrow ").rpartition(" ")[0] if kind.startswith("arrow ") else kind
+    return "dict" if isinstance(kind, dict) else "list"
+
+
+def encode_schema(types: list[ColumnType] | dict[str, ColumnType]) -> str:
     """Encode column types as canonical JSON."""
     return json.dumps(types, ensure_ascii=False, separators=(",", ":"))
 

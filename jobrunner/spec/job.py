@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId, parse_job_id
-from jobrunner.spec.plan_values import PlannedFormat
+from jobrunner.spec.plan_values import IfExists, PlannedFormat
 from jobrunner.spec.setting_keys import nearest, shown_value
 
 REDUCERS_MAX = 1_000_000
@@ -22,11 +22,13 @@ _ALLOWED = {
     "inputs": "at least one file, glob, directory or URL",
     "output": "a path or URL of a directory",
     "reducers": f"an integer from 1 to {REDUCERS_MAX} (with a reduce; a map-only job has none)",
-    "if_exists": "error or replace",
+    "if_exists": "error, replace or replace-all",
     "params": "names and values as strings",
     "on_error": "fail, skip or keep",
     "stages": "at least one",
     "more_inputs": "files and their format",
+    "named_outputs": "names and their formats",
+    "is_printed": "true or false",
 }
 _LIST_INDEX = re.compile(r"`\$\[(\d+)\]`")  # The index of an invalid list element in a msgspec error.
 
@@ -62,7 +64,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     inputs: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=1)]
     output: Annotated[str, Meta(min_length=1)]
     reducers: Annotated[int, Meta(ge=0, le=REDUCERS_MAX)]  # For each step with a reduce; 0 if no step has one.
-    if_exists: Literal["error", "replace"] = "error"
+    if_exists: IfExists = "error"
     params: dict[str, str] = {}
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: PlannedFormat = "text"
@@ -70,6 +72,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     map_tasks: tuple[int, ...] = ()  # For each input of files. With 0 or none, `input.split_bytes` decides.
     on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
     output_format: PlannedFormat = "text"
+    named_outputs: dict[str, PlannedFormat] = {}  # The outputs that functions write with `named_output`.
+    is_printed: bool = False  # See OutputPlan.
 
     @property
     def sources(self) -> tuple[InputSpec, ...]:

@@ -11,7 +11,7 @@ import msgspec
 from jobrunner.ids import JobId
 from jobrunner.spec.settings import InputSection, OutputSection, ShuffleSection
 
-IfExists = Literal["error", "replace"]
+IfExists = Literal["error", "replace", "replace-all"]  # Only "replace-all" may drop partitions.
 BadRecordPolicy = Literal["fail", "skip", "keep"]
 # An input or output format (see `jobrunner.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
@@ -40,6 +40,8 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     text_bytes: int = 0
     is_stored: bool = False  # `split` only refers to the split's data. See `storage.blobs.read_stored`.
     by_records: bool = False  # A byte range of this small file stands for the same share of its records.
+    # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
+    partition_types: tuple[tuple[str, str], ...] = ()
 
     @property
     def is_external(self) -> bool:
@@ -125,6 +127,7 @@ class OutputPlan(PlanValue, frozen=True):
     hides_parts: bool = False  # Attempts write files under hidden names. Older workers could not publish those.
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
     formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest. Older clients send none.
+    is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
 
 
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):

@@ -1,13 +1,55 @@
 """Partition columns from directory names, as written by Hive and Spark: `orders/day=2026-12-20/part-0.parquet`.
 
-Values are strings unless `Csv.types` declares a type. A column of the same name in the file takes precedence.
+Values are strings unless `Csv.types` or the manifest of a jobrunner output declares a type. A column of the same name
+in the file takes precedence.
+
+Names are written in the one spelling that DuckDB, Polars, pyarrow, Spark and Ray all read: ASCII other than letters,
+digits and `-_.~` is percent-encoded, and all other characters stay as they are. Spark would decode those as Latin-1.
 """
 
+import re
+from collections.abc import Mapping, Sequence
+from datetime import date
 from functools import lru_cache
+from typing import Any
 
+from jobrunner.errors import SpecError
+from jobrunner.spec.column_types import ColumnType
 from jobrunner.spec.plan_values import InputFile
 
+# The column types that directory names can hold, with the names of their Arrow types.
+PARTITION_TYPES = {
+    "null": "string", "str": "string", "date": "date32", "int": "int64", "uint": "uint64",
+    **{name: name for name in ("int8", "int16", "int32", "uint8", "uint16", "uint32")},
+}  # fmt: skip
+
 _NULL = "__HIVE_DEFAULT_PARTITION__"
+_ESCAPED = re.compile(r"(?![A-Za-z0-9_.~-])[\x00-\x7f]")
+_NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
+
+
+def check_partition_names(word: str, names: Sequence[str]) -> None:
+    """Raise SpecError unless these can be the names of partition columns. `word` names the format."""
+    for name in names:
+        if not isinstance(name, str) or not name.isprintable() or name[:1] in "_." or _ESCAPED.search(name):
+            allowed = "field names of letters, digits and -_.~ that do not start with _ or ., which readers would skip"
+            raise SpecError(f"{word}: found partition_by {name!r}, allowed: {allowed}")
+    if len(set(names)) < len(names):
+        raise SpecError(f"{word}: found partition_by {list(names)}, allowed: different names")
+
+
+def partition_directory(name: str, value: str | int | date | None) -> str:
+    """Return the directory name for a value of a partition column. Raises ValueError if readers would misread it."""
+    if value in ("", _NULL):
+        raise ValueError(f"field {name!r} is {value!r}, which readers take for null or refuse; use None, or other text")
+    text = _NULL if value is None else _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", str(value))
+    if text.upper() == "NULL":  # DuckDB would read it as null.
+        text = f"%{ord(text[0]):02X}{text[1:]}"
+    if len(f"{name}={text}".encode()) > _NAME_BYTES_MAX:
+        raise ValueError(
+            f"field {name!r} is {value!r:.60}..., too long for a directory name of {_NAME_BYTES_MAX} bytes"
+        )
+    return f"{name}={text}"
 
 
 @lru_cache(maxsize=256)
@@ -24,3 +66,23 @@ def path_columns(url: str) -> dict[str, str | None]:
 def file_columns(file: InputFile) -> dict[str, str | None]:
     """Return a file's partition columns. Those in a link's path override those of its target."""
     return path_columns(file.url) | path_columns(file.link) if file.link else path_columns(file.url)
+
+
+def file_column_types(file: InputFile) -> dict[str, str]:
+    """Return a file's partition columns with the names of their Arrow types."""
+    known = dict(file.partition_types)
+    return {name: known.get(name, "string") for name in file_columns(file)}
+
+
+def partition_types(name: str, columns: Mapping[str, ColumnType]) -> dict[str, str]:
+    """Return the Arrow type names of the partition columns in a part's name, given the types of its output."""
+    return {column: PARTITION_TYPES.get(str(columns.get(column)), "string") for column in path_columns(name)}
+
+
+def typed_values(texts: Mapping[str, str | None], types: Mapping[str, str]) -> dict[str, Any]:
+    """Convert the partition columns of a jobrunner output to their types."""
+
+    def typed(text: str | None, kind: str) -> Any:
+        return text if text is None or kind == "string" else date.fromisoformat(text) if kind == "date32" else int(text)
+
+    return {name: typed(text, types.get(name, "string")) for name, text in texts.items()}

@@ -11,23 +11,24 @@
         cluster.kill_leader()
         handle.wait()
 
-`check_input_format` and `check_output_format` test a custom format.
+`check_input_format`, `check_output_format` and `check_row_format` test a custom format.
 """
 
 import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from jobrunner.testing.format_contract import check_input_format, check_output_format
+    from jobrunner.testing.format_contract import check_input_format, check_output_format, check_row_format
     from jobrunner.testing.inline import run_inline
     from jobrunner.testing.local import LocalCluster
 
-__all__ = ["LocalCluster", "check_input_format", "check_output_format", "run_inline"]
+__all__ = ["LocalCluster", "check_input_format", "check_output_format", "check_row_format", "run_inline"]
 
 _HOME = {
     "LocalCluster": "local",
     "check_input_format": "format_contract",
     "check_output_format": "format_contract",
+    "check_row_format": "format_contract",
     "run_inline": "inline",
 }
 

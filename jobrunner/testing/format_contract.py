@@ -21,9 +21,11 @@ from msgspec.structs import replace
 
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
 from jobrunner.formats.lines import LineFormat
-from jobrunner.formats.outputs import OutputFormat, PartWriter, StoredPart, writing
+from jobrunner.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
 from jobrunner.formats.registry import input_format, is_built_in, output_format
+from jobrunner.formats.rows import RowBuffer
 from jobrunner.formats.values.batches import NoColumns
+from jobrunner.formats.values.rows import capture_rows, field_names
 from jobrunner.planner.code_bundle import pickle_code
 from jobrunner.spec.plan_values import InputFile, OutputPlan
 from jobrunner.storage.filesystem import stat_input
@@ -127,6 +129,43 @@ def check_output_format(
             _check_truncation(part.path.read_bytes(), part.read)
 
 
+def check_row_format(
+    format: OutputFormat | str,
+    rows: Iterable[Any],
+    *,
+    expected: Iterable[Any] | None = None,
+    reader: FileInputFormat | None = None,
+    detects_truncation: bool = True,
+) -> None:
+    """Check that an output format round-trips a few rows. Raises AssertionError.
+
+    The format must survive pickling, write a readable part even without rows, and write the same rows however they are
+    divided into batches. The part is then checked as by `check_input_format`. The format must have no partitions.
+
+    expected: The records that reading the part must produce. By default, the rows as dicts, with None for a missing
+              field. For the other arguments, see `check_output_format`.
+    """
+    format, rows = pickle.loads(pickle_code(output_format(format))), capture_rows(rows)
+    assert isinstance(format, OutputFormat)
+    _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
+    _require(format.writes_rows(), f"{type(format).__name__} does not implement open_rows()")
+    blank = dict.fromkeys(field_names(rows))
+    records = [blank | row for row in rows] if expected is None else list(expected)
+    buffer = RowBuffer(format)
+    buffer.add_all(rows)
+    (batch,) = (batch for _, batches in buffer.parts() for batch in batches)
+    with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
+        part = _Part(format, reader, Path(directory, f"part-00000{format.extension}"))
+        _require_same(part.round_trip_rows(buffer, []), [], "a part without rows has records")
+        single = part.round_trip_rows(buffer, [batch.slice(number, 1) for number in range(len(batch))])
+        _require_same(part.round_trip_rows(buffer, [batch]), records, "the part does not have the expected records")
+        _require_same(single, records, "several batches give other records than one")
+        if reader := reader or format.reader():
+            check_input_format(reader, part.path, detects_truncation=detects_truncation)
+        elif detects_truncation:
+            _check_truncation(part.path.read_bytes(), part.read)
+
+
 class _Part:
     """A part file that is written and read repeatedly."""
 
@@ -134,6 +173,15 @@ class _Part:
         self.path = path
         self._format, self._reader = format, reader
         self._types: list[Any] = []
+        self._columns: dict[str, Any] | None = None  # Set for rows.
+
+    def round_trip_rows(self, buffer: RowBuffer, batches: list[Any]) -> list[Any]:
+        file, plan = io.BytesIO(), OutputPlan("", "error", deepcopy(self._format), self._format.extension)
+        with writing_rows(plan, file, buffer.file_schema()) as writer:
+            for batch in batches:
+                writer.write_batch(batch)
+        self._columns = json.loads(buffer.types or buffer.schema)
+        return self.read(file.getvalue()) if batches or file.tell() else []
 
     def round_trip(self, count: int, write: Callable[[PartWriter], None]) -> list[Any]:
         file = io.BytesIO()
@@ -149,7 +197,13 @@ class _Part:
             return _read(self._reader, str(self.path))
         file = InputFile(str(self.path), len(data), -1)
         part = StoredPart(self.path.name, file, self._types, lambda: iter([data]), lambda: io.BytesIO(data))
-        return list(deepcopy(self._format).read_back(part))
+        if self._columns is None:
+            return list(deepcopy(self._format).read_back(part))
+        blank, rows = (
+            dict.fromkeys(self._columns),
+            deepcopy(self._format).read_rows(replace(part, columns=self._columns)),
+        )
+        return [blank | row if type(row) is dict else row for row in rows]
 
 
 def _reusing(pairs: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:

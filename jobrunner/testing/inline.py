@@ -25,8 +25,11 @@ from jobrunner.errors import Fatal, SpecError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.outputs import as_pair
+from jobrunner.formats.rows import RowBuffer
+from jobrunner.formats.spool import Workspace
 from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.object_reuse import copy_if_mutable
+from jobrunner.formats.values.rows import field_names
 from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
@@ -69,8 +72,9 @@ def run_inline(
     mappers: int = 2,
     reducers: int | None = None,
     counters: dict[str, int] | None = None,
-) -> Pairs:
-    """Run `job` on `records` in this process and return the output as a list of (key, value) pairs.
+    outputs: dict[str, list[Any]] | None = None,
+) -> list[Any]:
+    """Run `job` on `records` in this process and return the output as a list of (key, value) pairs, or of rows.
 
         assert run_inline(job, ["a b", "b"]) == [("a", 1), ("b", 2)]
 
@@ -82,6 +86,9 @@ def run_inline(
     reducers: Number of reduce tasks. Pairs are returned in part order, exactly as a real run would write them. By
               default, two tasks run, and the pairs are sorted by key if the last step has a reduce.
     counters: A dict to which the job's user-defined counters are added.
+    outputs:  A dict that receives the list of rows of each of the job's named outputs.
+
+    Rows are dicts in the order in which the tasks yielded them, with None for a missing field.
 
     Exceptions from the functions propagate, as do the errors that would reject or fail the job in a real run.
     As on a cluster, each task starts from the current globals and closures, and the caller does not see its changes.
@@ -114,6 +121,10 @@ def run_inline(
         logger.warning("%s", warning)
     if counters is not None:
         counters.update({name: counters.get(name, 0) + n for name, n in totals.items() if not is_built_in(name)})
+    if outputs is not None:
+        outputs.update({name: lists.rows_of(name) for name in job.outputs})
+    if rows := lists.rows_of(MAIN_OUTPUT):
+        return rows
     pairs = [pair for _, part in sorted(lists.parts.items()) for pair in part]
     if reducers is None and job.chain[-1].reduce is not None:
         with suppress(UnsupportedKey):  # Output keys may have any type.
@@ -143,7 +154,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         params=params,
         job_id=_JOB,
     )
-    spec = validate(job, request)
+    spec = validate(job, msgspec.structs.replace(request, is_printed=job.output_format == "text"))
     cuts = None
     if isinstance(job.first.partition, TotalOrder):
         reading = input_plans(spec, _SETTINGS)[0]
@@ -168,18 +179,26 @@ def _run_all(run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> Counter
     As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py).
     """
     totals: Counter[str] = Counter()
-    schemas, tables = dict[str, str](), dict[AttemptId, str]()
+    schemas, written = dict[str, str](), dict[AttemptId, list[OutputFile]]()
+
+    def run_and_widen(attempt: AttemptId) -> MapDone | OutputDone:
+        done = run(attempt, schemas=schemas)
+        if isinstance(done, OutputDone):  # A writer either widens the given schema or raises.
+            written[attempt] = done.files
+            schemas.update({file.output: file.schema for file in done.files if file.schema})
+        return done
+
+    def is_narrow(files: list[OutputFile]) -> bool:
+        own = {file.output: "" for file in files if file.records} | {
+            one.output: one.schema for one in files if one.schema
+        }
+        return any(schema != schemas.get(output, "") for output, schema in own.items())
+
     for stage in plan.stages:
         for partition in range(stage.tasks):
-            attempt = AttemptId(plan.job, stage.name, partition, 0)
-            done = run(attempt, schema=schemas.get(stage.output, ""))
-            totals.update(done.counters)
-            for file in done.files if isinstance(done, OutputDone) else ():
-                if file.schema:  # The writer either widens the given schema or raises.
-                    schemas[stage.output] = tables[attempt] = file.schema
-    for attempt, written in tables.items():
-        if written != (schema := schemas[plan.stage(attempt.stage).output]):
-            run(msgspec.structs.replace(attempt, attempt=1), schema=schema)
+            totals.update(run_and_widen(AttemptId(plan.job, stage.name, partition, 0)).counters)
+    for attempt in [attempt for attempt, files in written.items() if is_narrow(files)]:
+        run_and_widen(msgspec.structs.replace(attempt, attempt=1))
     return totals
 
 
@@ -188,6 +207,7 @@ class _Lists(TaskStorage):
 
     def __init__(self, splits: list[list[Any]], job: Job) -> None:
         self.parts: dict[int, Pairs] = {}
+        self._rows: dict[str, dict[int, list[dict[str, Any]]]] = {}  # By output and partition.
         self._splits = splits
         self._takes_blocks = [takes_blocks(source.map) for source in job.sources]
 
@@ -204,12 +224,21 @@ class _Lists(TaskStorage):
         return _DroppedFiles()
 
     @contextmanager
-    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter) -> Iterator[Any]:
-        with super().write_part(plan, start, file) as writer:
+    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter, workspace: Workspace) -> Iterator[Any]:
+        with super().write_part(plan, start, file, workspace) as writer:
             keeping = _KeepingWriter(writer)
             yield keeping
         if plan.stage(start.attempt.stage).output == MAIN_OUTPUT:
             self.parts[plan.output_partition(start.attempt)] = keeping.pairs
+
+    def buffer_rows(self, plan: JobPlan, start: Start, output: str, buffer: RowBuffer) -> RowBuffer:
+        buffer.copies = self._rows.setdefault(output, {})[plan.output_partition(start.attempt)] = []
+        return buffer
+
+    def rows_of(self, output: str) -> list[dict[str, Any]]:
+        rows = [row for _, part in sorted(self._rows.get(output, {}).items()) for row in part]
+        blank = dict.fromkeys(field_names(rows) if rows else ())
+        return [blank | row for row in rows]
 
 
 class _ListInput:

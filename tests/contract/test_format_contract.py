@@ -15,7 +15,7 @@ import pytest
 
 from jobrunner import Csv, FileInputFormat, OutputFormat, Records, RecordWriter, Text
 from jobrunner.formats.registry import BUILT_IN
-from jobrunner.testing import check_input_format, check_output_format
+from jobrunner.testing import check_input_format, check_output_format, check_row_format
 
 ROOT = Path(__file__).parents[2]
 COUNTS = [(f"wörd {number}", number**5) for number in range(12)]
@@ -50,6 +50,18 @@ def test_files_as_records(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("name", "case"), [(name, case) for name, cases in OUTPUTS.items() for case in cases])
 def test_built_in_output_format(name: str, case: dict[str, Any]) -> None:
     check_output_format(**{"format": name, **case})
+
+
+ROWS = [
+    {"word": 'a,"b"\r\nc', "count": 1, "day": date(2026, 1, 2), "tags": ["x"]},
+    {"word": "", "count": None, "note": "wörd", "tags": []},
+]
+
+
+@pytest.mark.parametrize("name", ["parquet", "arrow", "csv", "jsonl"])
+def test_built_in_row_format(name: str) -> None:
+    rows = [ROWS[0] | {"word": 'a,"b"'}, ROWS[1]] if name == "csv" else ROWS  # Only multiline=True splits such files.
+    check_row_format(name, rows, detects_truncation=name != "csv")
 
 
 @pytest.mark.parametrize("name", SEQUENCE_FILES)

@@ -213,20 +213,26 @@ def test_pairs_are_written_as_rows() -> None:
     assert pa.ipc.open_file(written(Arrow(), [])).read_all().num_rows == 0
 
 
-@pytest.mark.parametrize(("first", "later"), [(1, "12"), ("a", 1), (1, True), (1, 0.5), ({"a": 1}, {"a": 1, "b": 2})])
+@pytest.mark.parametrize(("first", "later"), [(1, "12"), ("a", 1), (1, True)])
 def test_incompatible_type_in_later_row_group_is_rejected(
     monkeypatch: pytest.MonkeyPatch, first: Any, later: Any
 ) -> None:
-    """Coercing such values would turn strings into numbers, or drop a dict's new field."""
+    """Coercing such values would turn strings into numbers."""
     monkeypatch.setattr(tables, "_ROWS", 4_096)
     with pytest.raises(BadOutput, match="a column must have one type"):
         written(Parquet(), [("k", first)] * 4_096 + [("k", later)])
 
 
 def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A missing field, an int among floats and an empty list all convert losslessly."""
+    """Missing and new fields, ints among floats and an empty list all convert losslessly."""
     monkeypatch.setattr(tables, "_ROWS", 4_096)
-    for first, later, read_back in (({"a": 1, "b": 2}, {"a": 1}, {"a": 1, "b": None}), (0.5, 1, 1.0), ([1], [], [])):
+    for first, later, read_back in (
+        ({"a": 1, "b": 2}, {"a": 1}, {"a": 1, "b": None}),
+        ({"a": 1}, {"timedelta_s": 2}, {"a": None, "timedelta_s": 2}),
+        (0.5, 1, 1.0),
+        (1, 0.5, 0.5),
+        ([1], [], []),
+    ):
         table = pa.parquet.read_table(io.BytesIO(written(Parquet(), [("k", first)] * 4_096 + [("k", later)])))
         assert table.column("value")[-1].as_py() == read_back
 
@@ -237,10 +243,6 @@ def test_column_may_start_with_many_nones(monkeypatch: pytest.MonkeyPatch, held:
     monkeypatch.setattr(tables, "_ROWS", 4_096)
     monkeypatch.setattr(tables, "_HELD_BYTES", held)
     pairs = [(None, 1)] * 10_000 + [("a", 2)] * 5_000
-    if held == 1:  # The limit on buffered data is reached first.
-        with pytest.raises(BadOutput, match="string, int64 after pairs of types null, int64"):
-            written(Parquet(), pairs)
-        return
     for shape, read_all in (
         (Parquet(), pa.parquet.read_table),
         (Arrow(), lambda f: pa.ipc.open_file(f).read_all()),

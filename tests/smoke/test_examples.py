@@ -70,6 +70,7 @@ def test_top_words_are_found_in_two_steps(tmp_path: Path) -> None:
 PRINTED = {
     "access_log.py": (4, ["200\t24520", "201\t64", "304\t0", "404\t300"]),
     "avro_format.py": (46, ['{"key": "a", "value": 4}']),
+    "daily_sales.py": (7, ["{'day': datetime.date(2026, 12, 15), 'hour': 13, 'shop': 'west', 'cents': 2100}"]),
     "fails_on_purpose.py": (0, []),
     "grep.py": (2, []),
     "inverted_index.py": (42, ["a\thumpty.txt jack.txt mary.txt", "jill\tjack.txt"]),

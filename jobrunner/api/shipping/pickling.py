@@ -123,6 +123,7 @@ def _custom_formats(job: JobDefinition) -> dict[int | str, Any]:
     formats: dict[int | str, Any] = {index: source.format for index, source in enumerate(job.sources)}
     formats[MAIN_OUTPUT] = output_format(job.output_format)
     formats |= {stage.output: stage.output_format for stage in job._graph if stage.output_format is not None}
+    formats.update(job.named_outputs.items())
     return {key: format for key, format in formats.items() if not is_built_in(format)}
 
 

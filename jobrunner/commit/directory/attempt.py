@@ -14,6 +14,7 @@ from jobrunner.checksum import crc32
 from jobrunner.commit.directory.disk import Disk, SinkLike
 from jobrunner.commit.directory.paths import StagingPaths, is_part_name, staged_name
 from jobrunner.commit.directory.staging import staging_gone
+from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.errors import Refused
 from jobrunner.failpoints import failpoint
 from jobrunner.protocol.values import OutputFile
@@ -32,7 +33,7 @@ class OutputWriter:
         self.records = 0
         self.types = self.schema = ""  # See OutputFile.
         self.bytes = 0
-        self.closed = False
+        self.closed = self._is_finished = False
         self._sink = sink
         self._buffer = bytearray()
         self._crc = 0
@@ -70,6 +71,13 @@ class OutputWriter:
         """Make the content durable, but not the directory entry."""
         self.flush()
         self._sink.sync()
+
+    def finish(self) -> None:
+        """Sync and close the file, so that it needs no descriptor or buffer until the attempt is sealed. Idempotent."""
+        if not self._is_finished:
+            self.sync()
+            self.close()
+            self._is_finished = True
 
     def close(self) -> None:
         """Flush and close the file without syncing. Idempotent."""
@@ -116,22 +124,24 @@ class AttemptOutput:
     def seal(self) -> list[OutputFile]:
         """Close all files and make them and their directory entries durable. They are immutable afterwards.
 
+        Partitioned files are returned as summaries (see commit/listing.py).
         Raises OSError on disk errors, and StageGone if the staging directory is gone.
         """
         for _, writer in self._writers.values():
             writer.flush()
         failpoint("commit.attempt.written")
         for _, writer in self._writers.values():
-            writer.sync()
-            writer.close()
+            writer.finish()
+        files = [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
         try:
+            files = summarize(files, lambda data: self._disk.write_new(os.path.join(self.path, LISTING), data))
             self._disk.sync_directory(self.path)
             self._disk.sync_directory(self._paths.attempts)
         except FileNotFoundError as error:
             raise staging_gone(self._paths, self._disk) from error
         self._is_sealed = True
         failpoint("commit.attempt.synced")
-        return [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
+        return files
 
     def discard(self) -> None:
         """Close and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""

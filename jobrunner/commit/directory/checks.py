@@ -57,7 +57,7 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
     if os.path.ismount(output):  # A rename cannot replace a mount point.
         raise SpecError(f"output: {output} is a mount point, which cannot be replaced; use a subdirectory")
     current = _inspect(output)
-    if current.job is not None and if_exists == "replace":
+    if current.job is not None and if_exists != "error":
         if not os.access(output, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {output}, which is needed to replace it")
         refuse_foreign_files(find_foreign_files(output, PosixDisk()), output)
@@ -67,7 +67,7 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
     if current.job is not None:
         exists = f"{output} exists (the output of {current.job})"
         raise SpecError(f"output: {exists}; name another, or use --if-exists replace")
-    hint = "; --if-exists replace replaces only jobrunner outputs" if if_exists == "replace" else ""
+    hint = "; --if-exists replace replaces only jobrunner outputs" if if_exists != "error" else ""
     raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
 
 

@@ -21,9 +21,10 @@ recreates the directory with a different instance, so a stale publisher finds ne
 renames.
 """
 
+import hashlib
 import posixpath
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -35,7 +36,7 @@ SUCCESS = "_SUCCESS"
 BAD_RECORDS = "_bad_records"  # Name of the output, and of its subdirectory, that holds skipped records.
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 HIDDEN_SUFFIX = ".jr"
-_SEPARATOR = "~"  # Replaces the slash in staged names. No part name contains it, so staged names cannot collide.
+_SEPARATOR = "~"  # Replaces the slash in staged names. Only partitions contain it, so staged names cannot collide.
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
 _STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
@@ -150,15 +151,24 @@ def part_name(partition: int, extension: str) -> str:
 
 
 def is_part_name(name: str) -> bool:
-    """Return True for a visible file name, alone or in the directory of a named output or of the bad records."""
-    components = name.split("/")
-    visible = components[1:] if components[0] == BAD_RECORDS and len(components) > 1 else components
-    is_plain = "\0" not in name and _SEPARATOR not in name and len(components) <= 2
+    """Return True for a visible file name, below any partition directories, and those below at most one output's."""
+    *directories, file = components = name.split("/")
+    visible = components[1:] if directories[:1] == [BAD_RECORDS] else components
+    plain = [file, *(directory for directory in directories[:1] if "=" not in directory)]
+    is_plain = "\0" not in name and _SEPARATOR not in "".join(plain) and all("=" in one for one in directories[1:])
     return is_plain and all(component and component[0] not in "._" for component in visible)
+
+
+def directories_of(names: Iterable[str]) -> set[str]:
+    """Return all directories on these relative paths."""
+    return {name[:at] for name in names for at, character in enumerate(name) if character == "/"}
 
 
 def _flat_name(name: str) -> str:
     """Return a name without a slash. Bad records keep the form that older workers have staged."""
+    directory, _, file = name.rpartition("/")
+    if "=" in directory:  # It may be too long, and may differ from another only in what `hidden_name` replaces.
+        return f"{hashlib.sha256(directory.encode()).hexdigest()[:32]}{_SEPARATOR}{file}"
     return name.replace("/", "-" if name.startswith(f"{BAD_RECORDS}/") else _SEPARATOR)
 
 

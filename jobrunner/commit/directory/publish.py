@@ -28,7 +28,7 @@ from collections.abc import Callable
 import msgspec
 
 from jobrunner.commit.directory.disk import Disk, is_directory, rename_unless_occupied
-from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, staged_name
+from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, directories_of, staged_name
 from jobrunner.commit.directory.staging import (
     find_instance,
     hide_replaced_output,
@@ -36,6 +36,7 @@ from jobrunner.commit.directory.staging import (
     move_to_trash,
     restore_old_output,
 )
+from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import (
     CommitRecord,
     decode_manifest,
@@ -44,6 +45,8 @@ from jobrunner.commit.manifest import (
     listed_directories,
     listed_names,
     make_manifest,
+    refuse_dropped_partitions,
+    with_all_files,
 )
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.failpoints import failpoint
@@ -95,9 +98,16 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
 def find_foreign_files(path: str, disk: Disk) -> list[str]:
     """Return the files in a job output that its manifest does not list. Replacing the output would delete them."""
     listed, present = listed_names(disk.read(os.path.join(path, SUCCESS))), set(disk.list(path))
-    for directory in present & listed_directories(listed):
-        present |= {f"{directory}/{name}" for name in disk.list(os.path.join(path, directory))}
+    for directory in sorted(listed_directories(listed)):  # Parents come first.
+        if directory in present:
+            present |= {f"{directory}/{name}" for name in disk.list(os.path.join(path, directory))}
     return sorted(present - listed)
+
+
+def read_listing(paths: StagingPaths, disk: Disk, winner: Winner) -> bytes:
+    """Return a winner's file listing. Raises FileNotFoundError if it was cleaned up."""
+    directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
+    return disk.read(os.path.join(directory, LISTING))
 
 
 class Publisher:
@@ -124,7 +134,7 @@ class Publisher:
         else:
             raise OSError(errno.EAGAIN, "the output keeps changing", self._paths.output)
         self._disk.sync_directory(self._paths.parent)
-        if self._record.if_exists == "replace":
+        if self._record.if_exists != "error":
             hide_replaced_output(self._paths, self._disk)
         failpoint("commit.publish.reported")
 
@@ -141,9 +151,13 @@ class Publisher:
         if not has_final:
             return self._refuse_if_removed()
         self._refuse_unless_free(current)
+        self._read_listings(instance)
+        if current.job is not None:
+            success = os.path.join(self._paths.output, SUCCESS)
+            refuse_dropped_partitions(self._record, decode_manifest(self._disk.read(success), where=success).files)
         self._write_record()
         self._fill_final(instance)
-        if self._record.if_exists == "replace" and not self._move_old_output(current, instance):
+        if self._record.if_exists != "error" and not self._move_old_output(current, instance):
             return False
         failpoint("commit.publish.before")
         if not rename_unless_occupied(self._disk, instance.final, self._paths.output):
@@ -170,6 +184,14 @@ class Publisher:
         if self._record.if_exists == "error":
             raise CommitRefused(f"{output} exists (the output of {current.job})", url=output)
 
+    def _read_listings(self, instance: Instance) -> None:
+        try:
+            self._record = with_all_files(self._record, lambda winner: read_listing(self._paths, self._disk, winner))
+        except FileNotFoundError as error:
+            if self._disk.stat(instance.final) is None:
+                raise
+            raise CorruptData(f"the file listing {error.filename} is lost", url=self._paths.output) from error
+
     def _write_record(self) -> None:
         """Write COMMIT.json, after which any process can finish the job without the masters. Idempotent."""
         temporary = self._write_temporary(encode_record(self._record))
@@ -186,8 +208,8 @@ class Publisher:
         directories = self._directories(instance)
         for directory in directories:
             self._make_directory(directory)
-        if directories:
-            self._disk.sync_directory(instance.final)  # Otherwise a power failure could lose a directory and its files.
+        for parent in sorted(set(map(os.path.dirname, directories))):
+            self._disk.sync_directory(parent)  # Otherwise a power failure could lose a directory and its files.
         files = [(winner, file) for winner in self._record.winners for file in winner.files]
         sources = [self._find_file(winner, file, instance) for winner, file in files]
         success = self._write_temporary(encode_manifest(make_manifest(self._record)))
@@ -207,10 +229,12 @@ class Publisher:
             self._disk.sync_directory(directory)
         failpoint("commit.success.after")
 
-    def _directories(self, instance: Instance) -> set[str]:
-        """Return the subdirectories of final/ that the winners' files need."""
-        names = {os.path.dirname(file.file) for winner in self._record.winners for file in winner.files}
-        return {os.path.join(instance.final, name) for name in names if name}
+    def _directories(self, instance: Instance) -> list[str]:
+        """Return the subdirectories of final/, parents first. Each of several outputs has one, even if it is empty."""
+        names = directories_of(file.file for winner in self._record.winners for file in winner.files)
+        if len(self._record.formats) > 1:
+            names |= {entry.output for entry in self._record.formats}
+        return [os.path.join(instance.final, name) for name in sorted(names)]
 
     def _make_directory(self, path: str) -> None:
         """Create a directory in final/ by a rename, since on some stores mkdir would recreate a missing `final`."""

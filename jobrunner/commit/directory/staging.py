@@ -165,9 +165,9 @@ def _hide_files(directory: str, disk: Disk) -> None:
         return
     for name in disk.list(directory):
         path = os.path.join(directory, name)
-        if name in (SUCCESS, PLACEHOLDER) or name.endswith(HIDDEN_SUFFIX):
+        if name in (SUCCESS, PLACEHOLDER) or (name.startswith("_") and name.endswith(HIDDEN_SUFFIX)):
             continue
-        if not name.startswith("part-") and is_directory(disk.stat(path)):  # A named output, or the bad records.
+        if ("=" in name or not name.startswith("part-")) and is_directory(disk.stat(path)):
             _hide_files(path, disk)
         else:
             with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.

@@ -15,10 +15,12 @@ import msgspec
 
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_part_name
+from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.errors import Refused, StageGone
 from jobrunner.failpoints import failpoint
 from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import Winner
 from jobrunner.storage.object_store import ObjectStore, Sink, Staged
 from jobrunner.storage.urls import shown_url
 
@@ -59,13 +61,16 @@ class StoreAttempt:
             writer.flush()
         failpoint("commit.attempt.written")
         for _, writer, _ in self._writers.values():
-            writer.sync()
-            writer.close()
+            writer.finish()
+        files = [writer.describe(output) for _, (output, writer, _) in sorted(self._writers.items())]
+        files = summarize(
+            files, lambda data: self._store.put(f"{self._paths.attempt(**self._identity)}/{LISTING}", data)
+        )
         staged = {name: sink.staged for name, (_, _, sink) in self._writers.items()}
         self._store.put(self._paths.sealed(**self._identity), _encode(staged))
         self._is_sealed = True
         failpoint("commit.attempt.synced")
-        return [writer.describe(output) for _, (output, writer, _) in sorted(self._writers.items())]
+        return files
 
     def discard(self) -> None:
         """Withdraw and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""
@@ -120,6 +125,12 @@ def withdraw_begun(store: ObjectStore, notes: list[str]) -> None:
                 staged = _staged.decode(store.read(path)[0])
                 if staged.target != staged.source:  # Otherwise the file is at its final path and may be committed.
                     store.withdraw(staged)
+
+
+def read_store_listing(paths: StorePaths, store: ObjectStore, winner: Winner) -> bytes:
+    """Return a winner's file listing. Raises FileNotFoundError if it was cleaned up."""
+    directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
+    return store.read(f"{directory}/{LISTING}")[0]
 
 
 def read_sealed(

@@ -104,7 +104,7 @@ def _try_renames(tree: Tree, path: str) -> RenameResult:
 
 def _check_tree(tree: Tree, path: str, shown: str, if_exists: IfExists, *, refuses: bool) -> None:
     staging_paths_at(path, _NO_JOB)
-    if if_exists == "replace" and not refuses:
+    if if_exists != "error" and not refuses:
         raise SpecError(
             f"output: {shown}: a rename there moves into an existing directory, so --if-exists replace could "
             "remove another job's output; choose another output"
@@ -138,7 +138,7 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
             raise SpecError(f"output: {shown} is not empty ({name}); expected a directory that is absent or empty")
     elif if_exists == "error":
         raise SpecError(_exists(shown, current))
-    if if_exists == "replace" and not can_swap:
+    if if_exists != "error" and not can_swap:
         raise SpecError(
             f"output: {shown}: this store has no conditional overwrite or delete, so --if-exists replace "
             "could destroy another job's output; choose another output"
@@ -146,8 +146,8 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
     if current.job is not None:
         files = [path.removeprefix(f"{paths.output}/") for path in store.list_files(paths.output)]
         listed = listed_names(current.data)
-        directories = tuple(f"{directory}/" for directory in listed_directories(listed))
-        present = {file if file.startswith(directories) else file.partition("/")[0] for file in files}
+        directories = listed_directories(listed)
+        present = {file if file.partition("/")[0] in directories else file.partition("/")[0] for file in files}
         refuse_foreign_files(sorted(present - listed - {ROOT}), shown)
 
 

@@ -36,8 +36,10 @@ from jobrunner.commit.manifest import (
     encode_manifest,
     encode_record,
     make_manifest,
+    refuse_dropped_partitions,
+    with_all_files,
 )
-from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed
+from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed, read_store_listing
 from jobrunner.commit.object_store.paths import StorePaths, kept_path
 from jobrunner.commit.object_store.staging import (
     StoreOutputState,
@@ -149,11 +151,7 @@ class StorePublisher:
         assert paths.job == record.job
         self._paths, self._record, self._store = paths, record, store
         self._is_manifest = store.kind == "manifest"
-
-        def path_of(winner: Winner, file: OutputFile) -> str:
-            return kept_path(record.job, winner, file.file, is_hidden=record.keeps_hidden)
-
-        self._manifest = encode_manifest(make_manifest(record, path_of if self._is_manifest else None))
+        self._manifest = b""  # Set once all files are known.
 
     def publish(self) -> None:
         """Release the winners' files and write _SUCCESS.
@@ -200,6 +198,9 @@ class StorePublisher:
             message = f"the staging files of {shown_url(paths.url)} are gone, and nothing was published"
             raise CommitRefused(message, url=paths.url)
         self._refuse_unless_free(current)
+        if not self._read_listings():
+            return False
+        refuse_dropped_partitions(self._record, current.parts)
         failpoint("commit.record.temp")
         store.put(paths.record, encode_record(self._record))
         failpoint("commit.record.after")
@@ -214,11 +215,27 @@ class StorePublisher:
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
                 return False
             failpoint("commit.replace.moved")
-        _in_parallel(self._release_winner, self._record.winners)
+        self._release_winners()
         failpoint("commit.move.all")
         if not self._is_manifest:
             self._delete_replaced()
         return self._refuse_unless_published() if is_reservation_gone else self._write_success(staged, current)
+
+    def _read_listings(self) -> bool:
+        """Complete the record and encode the manifest. Return False if the job was cleaned up meanwhile."""
+        paths, store = self._paths, self._store
+        try:
+            self._record = record = with_all_files(self._record, lambda one: read_store_listing(paths, store, one))
+        except FileNotFoundError as error:
+            if read_reservation(paths, store) is None:
+                return False
+            raise CorruptData(f"the file listing {error.filename} is lost", url=paths.url) from error
+
+        def path_of(winner: Winner, file: OutputFile) -> str:
+            return kept_path(record.job, winner, file.file, is_hidden=record.keeps_hidden)
+
+        self._manifest = encode_manifest(make_manifest(record, path_of if self._is_manifest else None))
+        return True
 
     def _refuse_unless_free(self, current: StoreOutputState) -> None:
         if current.is_free:
@@ -275,16 +292,27 @@ class StorePublisher:
 
     # Winners' files.
 
-    def _release_winner(self, winner: Winner) -> None:
-        try:
-            sealed = read_sealed(
-                self._paths, self._store, partition=winner.partition, attempt=winner.attempt, token=winner.token
-            )
-        except FileNotFoundError:
-            sealed = {}
-        for file in winner.files:
-            self._release_file(winner, file, sealed.get(file.file))
+    def _release_winners(self) -> None:
+        files: list[tuple[Winner, OutputFile, Staged | None]] = []
+
+        def release(entry: tuple[Winner, OutputFile, Staged | None]) -> None:
+            self._release_file(*entry)
             failpoint("commit.move.one")
+
+        def release_first(winner: Winner) -> None:
+            try:
+                sealed = read_sealed(
+                    self._paths, self._store, partition=winner.partition, attempt=winner.attempt, token=winner.token
+                )
+            except FileNotFoundError:
+                sealed = {}
+            own = [(winner, file, sealed.get(file.file)) for file in winner.files]
+            files.extend(own[1:])  # One winner may have most of the files, so they are shared among all threads.
+            for entry in own[:1]:
+                release(entry)
+
+        _in_parallel(release_first, self._record.winners)
+        _in_parallel(release, files)
 
     def _release_file(self, winner: Winner, file: OutputFile, staged: Staged | None) -> None:
         target = self._paths.part(file.file)
@@ -322,7 +350,7 @@ class StorePublisher:
 
     def _refuse_foreign(self, head: Head | None, target: str) -> None:
         """Refuse to overwrite an existing file, unless it belongs to a job output that may be replaced."""
-        if head is None or (head.metadata.get(JOB) and self._record.if_exists == "replace"):
+        if head is None or (head.metadata.get(JOB) and self._record.if_exists != "error"):
             return
         raise CommitRefused(f"{shown_url(target)} exists and does not belong to this job", url=self._paths.url)
 

@@ -10,6 +10,7 @@ advances the iterator.
 
 import copy
 import pickle
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -24,6 +25,8 @@ from jobrunner.errors import TaskError
 SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
 
 IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
+MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not both"
+
 _CONTAINERS = frozenset({list, dict, np.ndarray})
 _LARGE_BYTES = 65_536
 _SHORT_ITEMS = 64
@@ -44,16 +47,25 @@ def check_lists(pairs: list[Any]) -> None:
 def describe_non_pair(item: Any) -> str:
     """Return the error message for an item that is not a pair."""
     shown = f"{item!r:.200} of type {type(item).__name__}"
+    if is_row(item):
+        fix = "only the last function of a job may yield rows, and then it must not yield pairs too"
+        return f"expected (key, value) pairs, got the row {shown}: {fix}"
     return f"expected (key, value) pairs, got {shown}: write `yield key, value` (a key alone is for reduce=Count())"
 
 
-def _is_pair(item: Any) -> bool:
+def is_pair(item: Any) -> bool:
     return isinstance(item, tuple | list) and len(item) == 2
+
+
+def is_row(item: Any) -> bool:
+    """Return True for a dict or another mapping, an instance of a dataclass, or a pydantic model."""
+    kind = type(item)
+    return isinstance(item, Mapping) or hasattr(kind, "__dataclass_fields__") or hasattr(kind, "model_dump")
 
 
 def is_immutable_pair(pair: Any) -> bool:
     """Return True for a pair with an immutable value."""
-    return _is_pair(pair) and is_immutable(pair[1])
+    return is_pair(pair) and is_immutable(pair[1])
 
 
 def is_immutable(value: Any) -> bool:

@@ -156,13 +156,11 @@ def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
 
 
 def _int_type(values: Sequence[Any]) -> str:
-    for kind in ("int", "uint"):
-        try:
-            pa.array(values, _ARROW[kind])
-            return kind
-        except OverflowError:
-            continue
-    return "bigint"
+    numbers = list(filter(None, values))
+    low, high = min(numbers, default=0), max(numbers, default=0)
+    if low >= -(1 << 63) and high < 1 << 63:
+        return "int"
+    return "uint" if low >= 0 and high < 1 << 64 else "bigint"
 
 
 def _decimal_type(values: Sequence[Decimal]) -> str:
@@ -360,6 +358,11 @@ def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
         return values, kinds
     values = [from_numpy(value) if isinstance(value, NUMPY) else value for value in values]
     return values, set(map(type, values))
+
+
+def noted_type(values: Sequence[Any]) -> ColumnType:
+    """Return the type with which a column's values can be restored from their text, or MIXED."""
+    return _noted(set(map(type, values)) - {_NONE}, values) or MIXED
 
 
 def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:

@@ -7,6 +7,9 @@
 This module also unifies the schemas of output tables and limits the size of a job's counters.
 """
 
+import json
+from collections.abc import Sequence
+
 from jobrunner import big_integers
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.table import SealedOutput
@@ -18,9 +21,9 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
 from jobrunner.protocol.client import AttemptInfo, JobError
-from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
+from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Verdict
-from jobrunner.spec.column_types import merge_schemas
+from jobrunner.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
 
 # --- schema unification -----------------------------------------------------------------------------------------------
 # All tables of an output end up with one schema, although each task writes its table independently.
@@ -28,29 +31,46 @@ from jobrunner.spec.column_types import merge_schemas
 #     seal a table ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_tables ─► rerun those tasks ─► commit
 #
 # An attempt starts with the schema of the tables sealed so far. A table is therefore rewritten only if it had no rows,
-# only None, or narrower numeric types, and was sealed before a wider one. Schemas only widen, so the process
-# terminates. Nothing is published until it does.
+# only None, fewer fields or narrower numeric types, and was sealed before a wider one. Schemas only widen, so the
+# process terminates. Nothing is published until it does.
 
 
-def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> bool:
-    """Widen the schema of the stage's output for an attempt's tables. Return False if no schema fits all tables."""
+def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> str:
+    """Widen the schemas of the job's outputs for an attempt's tables. Return an error message if none fits, else ""."""
     for file in item.files:
-        schema = job.schema_of(stage)
+        output = _output_of(stage, file)
+        schema = job.schemas.get(output, "")
         if file.schema and file.schema != schema:
             merged = merge_schemas(schema, file.schema)
             if merged is None:
-                return False
-            job.has_mixed_schemas |= bool(schema)
-            job.schemas[stage.spec.output] = merged
-    return True
+                return _describe_mismatch(schema, file)
+            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)  # Pairs may have no schema.
+            job.schemas[output] = merged
+    return ""
 
 
-def describe_schema_mismatch(schema: str, item: OutputDone) -> str:
-    """Return the error message for tables that `widen_schema` rejected."""
-    misfit = next(file for file in item.files if file.schema and merge_schemas(schema, file.schema) is None)
+def _output_of(stage: Stage, file: OutputFile) -> str:
+    """Return the output whose schema a file shares. Any final stage can write rows to a named output."""
+    return file.output if is_row_schema(file.schema) else stage.spec.output
+
+
+def _describe_mismatch(schema: str, file: OutputFile) -> str:
+    if is_row_schema(schema) and is_row_schema(file.schema) and is_schema(schema) and is_schema(file.schema):
+        conflict = describe_conflict(json.loads(schema), json.loads(file.schema))
+        return f"output {file.output}: {conflict} in different tasks; a column must have one type"
     return (
-        f"{misfit.file} has keys and values of types {misfit.schema}, other parts {schema}: a table has one type a "
+        f"{file.file} has keys and values of types {file.schema}, other parts {schema}: a table has one type a "
         "column; give values of one type, or use output_format = jsonl"
+    )
+
+
+def _is_narrow(job: JobRecord, stage: Stage, files: Sequence[OutputFile]) -> bool:
+    """Return whether an attempt wrote a table with another schema than its output's, or pairs instead of rows."""
+    if any(file.schema not in ("", job.schemas.get(_output_of(stage, file), "")) for file in files):
+        return True
+    own = [file for file in files if file.output == stage.spec.output]
+    return (
+        is_row_schema(job.schema_of(stage)) and any(one.records for one in own) and not any(one.schema for one in own)
     )
 
 
@@ -65,11 +85,7 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     id, reopened = job.submit.job, []
     for stage in job.final_stages():
         winners, schema = state.locks.winners[id, stage.spec.name], job.schema_of(stage)
-        narrow = {
-            partition: winner.attempt
-            for partition, winner in winners.items()
-            if any(file.schema not in ("", schema) for file in winner.files)
-        }
+        narrow = {partition: one.attempt for partition, one in winners.items() if _is_narrow(job, stage, one.files)}
         if not narrow:  # The narrow tables belong to another final stage.
             continue
         for partition in narrow:
@@ -199,8 +215,7 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
     if not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
-    if not widen_schema(job, stage, item):
-        message = describe_schema_mismatch(job.schema_of(stage), item)
+    if message := widen_schema(job, stage, item):
         state.fail_job(job, JobError("schema", message, str(item.attempt.task), str(item.attempt)))
         return Verdict.GONE
     sealed = SealedOutput(item.attempt.attempt, item.token, reporter, item.files, item.input_digest)

@@ -140,7 +140,7 @@ class WorkerReconciler(msgspec.Struct):
         for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)
             items_max -= len(start.edges)
-            items_max -= len(start.schema.encode()) // _START_BYTES  # A large schema counts as several items.
+            items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
             if items and len(items) >= items_max:
                 break
             items.append(start)
@@ -195,7 +195,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
     )
     return Start(
         running.attempt, running.token, running.kind, job.submit.plan, linear.stage, linear.version, linear.share,
-        job.schema_of(stage), running.size, after, check, edges,
+        job.schema_of(stage), running.size, after, check, edges, job.other_schemas(stage),
     )  # fmt: skip
 
 

@@ -247,8 +247,8 @@ class Requests:
 
     async def _report(self, message: Report) -> Reported:
         controller = self._master.leading()
-        jobs = self._master.state.jobs
-        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one)) for one in message.items]
+        jobs, level = self._master.state.jobs, self._master.state.level
+        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one, level)) for one in message.items]
         verdicts = await self._propose_with_follow_ups(controller, EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
         return Reported(verdicts)
@@ -553,7 +553,7 @@ def piggyback_data(state: MasterState, instruct: Instruct, *, bytes_max: int) ->
     blobs: list[bytes] = []
     responses: dict[Token, MapOutputs | Winners] = {}
     seen = set()
-    budget = bytes_max - sum(len(item.schema.encode()) for item in instruct.items if isinstance(item, Start))
+    budget = bytes_max - sum(item.schema_bytes for item in instruct.items if isinstance(item, Start))
     for start in instruct.items:
         if not isinstance(start, Start):
             continue

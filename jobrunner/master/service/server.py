@@ -442,7 +442,9 @@ class MasterServer:
         try:
             connection.push(piggyback_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8))
         except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
-            start = max((item for item in instruct.items if isinstance(item, Start)), key=lambda item: len(item.schema))
+            start = max(
+                (item for item in instruct.items if isinstance(item, Start)), key=lambda item: item.schema_bytes
+            )
             message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
             failed = Failed(start.attempt, start.token, EndCause.FATAL, message)
             self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
 from jobrunner.functions.rate_limit import RATE_MAX, RATE_MIN
-from jobrunner.master.state.commands import Kill
+from jobrunner.master.state.commands import LEVEL, ROWS_LEVEL, Kill
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, merges_name
@@ -55,7 +55,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.rpc.address import parse_host_port
-from jobrunner.spec.column_types import is_schema
+from jobrunner.spec.column_types import is_row_schema, is_schema
 
 NAME_CHARS_MAX = 1_024  # For job names, users, hosts, addresses and keys.
 URL_CHARS_MAX = 8_192
@@ -198,10 +198,10 @@ def _check_report(report: Report) -> Report | None:
     return replace(report, run_us=0) if report.run_us < 0 else None
 
 
-def validate_result(job: JobRecord | None, item: Ended) -> Ended:
+def validate_result(job: JobRecord | None, item: Ended, level: int = LEVEL) -> Ended:
     """Return a sanitized attempt result for the log.
 
-    A retried report must get the same verdict, so this depends only on the item and the job's submission.
+    A retried report must get the same verdict, so this depends only on the item, the submission and the log level.
     """
     if isinstance(item, MapDone):
         return without_invalid_weights(job, item)
@@ -213,19 +213,22 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
         return replace(item, message=item.message[:MESSAGE_CHARS_MAX], traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
                        record=item.record[:MESSAGE_CHARS_MAX], position=position, denials=denials)  # fmt: skip
     try:
-        _check_files(item)
+        _check_files(item, level)
     except SpecError as error:
         return Failed(item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}")
     return item
 
 
-def _check_files(item: OutputDone) -> None:
+def _check_files(item: OutputDone, level: int) -> None:
     for file in item.files:
         _check_range("records", file.records, 0, _INT64_MAX)
         _check_range("bytes", file.bytes, 0, _INT64_MAX)
         _check_lengths(NAME_CHARS_MAX, {"file": file.file, "output": file.output, "checksum": file.checksum})
         if file.schema and not is_schema(file.schema):
-            raise SpecError(f"schema: found {file.schema[:100]!r}, allowed: the column types of keys and values")
+            raise SpecError(f"schema: found {file.schema[:100]!r}, allowed: the column types of pairs or rows")
+        _check_range("count", file.count, 0, _INT64_MAX)
+        if level < ROWS_LEVEL and (file.count or is_row_schema(file.schema)):
+            raise SpecError(f"rows need log level {ROWS_LEVEL}, and the cluster has {level}: upgrade all masters")
 
 
 def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:

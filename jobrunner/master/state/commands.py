@@ -24,6 +24,7 @@ LOCATIONS_LEVEL = 2  # Adds `StageSpec.locations`.
 TINY_JOBS_LEVEL = 2  # Adds PutAndSubmit, and allows more than three attempts to be chained to one predecessor.
 LATE_KILL_LEVEL = 2  # A job that is killed while committing ends as killed instead of failed.
 HOSTS_LEVEL = 3  # The masters track each host's access to paths, and all retries are bounded.
+ROWS_LEVEL = 4  # Adds schemas of rows, and `OutputFile.count`.
 GRAPH_LEVEL = 4  # From this level on, the stages of a job may be any DAG, and may write several outputs.
 LARGE_BLOBS_LEVEL = 4  # Adds `SubmitJob.large`.
 

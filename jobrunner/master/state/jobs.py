@@ -32,6 +32,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
+from jobrunner.spec.column_types import is_row_schema
 from jobrunner.spec.file_counts import too_many_bad_records
 
 # --- exclusions -------------------------------------------------------------------------------------------------------
@@ -313,6 +314,11 @@ class JobRecord(msgspec.Struct):
         """Return the schema of the output that a stage writes, or "" if it has no sealed table."""
         return self.schemas.get(stage.spec.output, "") if stage.spec.final else ""
 
+    def other_schemas(self, stage: Stage) -> dict[str, str]:
+        """Return the schemas of rows that a final stage may write besides its own output, by output."""
+        others = self.schemas.items() if stage.spec.final else ()
+        return {name: schema for name, schema in others if name != stage.spec.output and is_row_schema(schema)}
+
     def all_sealed(self) -> bool:
         return all(stage.complete for stage in self.final_stages())
 
@@ -489,9 +495,8 @@ class JobRecord(msgspec.Struct):
         """Add a sealed partition's files to the totals, or subtract them if `sign` is -1."""
         total = self.written
         for file in files:
-            total = OutputTotals(
-                total.files + sign, total.records + sign * file.records, total.bytes + sign * file.bytes
-            )
+            count = total.files + sign * (file.count or 1)
+            total = OutputTotals(count, total.records + sign * file.records, total.bytes + sign * file.bytes)
         self.written = total
 
     def bad_records_error(self) -> str:

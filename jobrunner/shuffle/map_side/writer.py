@@ -282,12 +282,15 @@ class MapOutputWriter:
         self._hold_all(self._combiner.closing())
 
     def finish(
-        self, counters: Callable[[], dict[str, int]] = dict, input_digest: int = 0, extra_partition: Run | None = None
+        self,
+        counters: Callable[[], dict[str, int]] = dict,
+        input_digest: int = 0,
+        side_partitions: Sequence[Iterable[Any]] = (),
     ) -> BlockSummary:
         """Merge all rows into the block file and rename it into place. The file is not synced.
 
         The file also stores `input_digest` and the counters; `counters` is called after all user code has run.
-        `extra_partition` is appended after the reducers' partitions and is excluded from the digest.
+        `side_partitions`, each given as sorted batches, follow the reducers' partitions and are not in the digest.
         """
         self.end()
         if self._combiner.has_delayed_rows:
@@ -298,10 +301,10 @@ class MapOutputWriter:
             with phase("combine"):
                 self._held = [fold_rows(concat_rows(self._held), reducer)]
         with phase("write"):
-            return self._write(counters, input_digest, extra_partition)
+            return self._write(counters, input_digest, side_partitions)
 
     def _write(
-        self, counters: Callable[[], dict[str, int]], input_digest: int, extra_partition: Run | None
+        self, counters: Callable[[], dict[str, int]], input_digest: int, side_partitions: Sequence[Iterable[Any]]
     ) -> BlockSummary:
         path = Path(self._path)
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
@@ -315,8 +318,7 @@ class MapOutputWriter:
                 digested = _DigestedBatches(batches)
                 rows += write_partition(file, batches if are_few else digested, self._plan)
                 digest += digested.digest
-            if extra_partition is not None:
-                rows += write_partition(file, extra_partition.batches(), self._plan)
+            rows += sum(write_partition(file, batches, self._plan) for batches in side_partitions)
             digest &= (1 << 64) - 1
             size = file.publish(
                 path,
@@ -330,7 +332,9 @@ class MapOutputWriter:
             self._partitioner.close()
         for runs in self._spills:
             Path(getattr(runs[0], "path")).unlink(missing_ok=True)  # noqa: B009
-        weights = Weights(heaviest_partitions(file.lengths, file.rows), self._heavy_hitters.heaviest())
+        weights = Weights(
+            heaviest_partitions(file.lengths, file.rows[: self._reducers]), self._heavy_hitters.heaviest()
+        )
         return BlockSummary(digest, rows, size, len(self._spills), weights)
 
     def _final_partitions(self, held: Any) -> Iterator[Iterable[Any]]:

@@ -59,11 +59,20 @@ def test_replaced_outputs_are_hidden_from_globs_at_publication(tmp_path: Path) -
     assert sorted(tmp_path.rglob("*.txt")) == sorted(tmp_path / "out" / name for name in FILES[:2])
 
 
-def test_root_of_several_outputs_is_refused_as_input(tmp_path: Path) -> None:
-    publish(tmp_path / "out").clean_up()
-    with pytest.raises(SpecError, match="out/main"):
-        check_directories(list_sources([[str(tmp_path / "out")]]), refuses=True)
-    assert len(check_directories(list_sources([[str(tmp_path / "out" / "main")]]), refuses=True).files) == 1
+def test_root_of_several_outputs_as_input_is_the_main_output(tmp_path: Path) -> None:
+    root = tmp_path / "out"
+    publish(root).clean_up()
+
+    def read(*inputs: str) -> list[str]:
+        listing = check_directories(list_sources([[f"{root}{name}" for name in inputs]]), refuses=True)
+        return sorted(file.url.removeprefix(f"{root}/") for file in listing.files)
+
+    assert read("") == read("/main") == read("/*") == read("/..") == [FILES[0]]
+    assert read("/a") == [FILES[1]]
+    assert read("", "/a") == read("", f"/{FILES[1]}") == [FILES[1], FILES[0]]
+    (root / FILES[0]).rename(root / "main" / "stray")
+    with pytest.raises(SpecError, match=f"{FILES[0]} is missing, and 1 more"):
+        read("")
 
 
 def interrupt_publication(commit: OutputCommitter) -> None:

@@ -36,7 +36,7 @@ def test_uuid_is_converted_to_job_id() -> None:
         ("inputs", (), "inputs: found ()"),
         ("inputs", ("",), "inputs.0: found ''"),
         ("output", "", "output: found ''"),
-        ("if_exists", "append", "if_exists: found 'append', allowed: error or replace"),
+        ("if_exists", "append", "if_exists: found 'append', allowed: error, replace or replace-all"),
         ("job", "j-7", "not a job id: 'j-7'"),
         ("name", "a\nb", "name: found 'a\\nb'"),
         ("name", "a\n", "name: found 'a\\n'"),

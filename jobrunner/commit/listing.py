@@ -1,0 +1,58 @@
+"""File listings of attempts that write partitions, which keep those files out of the masters' log.
+
+    seal ──► summarize ──► the listing, staged next to the files ──────────────────┐
+                      └──► one OutputFile for each output ──► log ──► Winners ──► expand ──► all files
+
+An attempt may write thousands of files. Its report then has one summary for each output, whose `count` is the number
+of files and whose checksum is that of the listing. The publisher reads the listings of the winners.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+
+import msgspec
+
+from jobrunner.checksum import crc32
+from jobrunner.errors import CorruptData
+from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import Winner
+
+LISTING = "_files.jr"  # In the attempt's directory. No staged file has this name, because all have a part number.
+
+_decoder = msgspec.json.Decoder(list[OutputFile])
+
+
+def summarize(files: list[OutputFile], store_listing: Callable[[bytes], None]) -> list[OutputFile]:
+    """Return the files to report for an attempt. If it wrote partitions, store their listing and return summaries."""
+    if not any("=" in file.file for file in files):
+        return files
+    data = msgspec.json.encode(files)
+    store_listing(data)
+    by_output: dict[str, list[OutputFile]] = {}
+    for file in files:
+        by_output.setdefault(file.output, []).append(file)
+    return [_summary(some, _checksum(data)) for some in by_output.values()]
+
+
+def _summary(files: Sequence[OutputFile], checksum: str) -> OutputFile:
+    records, size = sum(file.records for file in files), sum(file.bytes for file in files)
+    name, schema = files[0].file.rpartition("/")[2], max(file.schema for file in files)
+    return OutputFile(files[0].output, f"{files[0].output}/{name}", records, size, checksum, "", schema, len(files))
+
+
+def is_summarized(winner: Winner) -> bool:
+    return any(file.count for file in winner.files)
+
+
+def expand(winners: Iterable[Winner], read_listing: Callable[[Winner], bytes]) -> list[Winner]:
+    """Return the winners with all their files. Raises CorruptData, and propagates errors from `read_listing`."""
+    return [_expanded(winner, read_listing(winner)) if is_summarized(winner) else winner for winner in winners]
+
+
+def _expanded(winner: Winner, data: bytes) -> Winner:
+    if _checksum(data) != winner.files[0].checksum:
+        raise CorruptData(f"the file listing of attempt {winner.attempt} of partition {winner.partition} is damaged")
+    return msgspec.structs.replace(winner, files=_decoder.decode(data))
+
+
+def _checksum(data: bytes) -> str:
+    return f"crc32:{crc32(data, 0):08x}"

@@ -1,0 +1,55 @@
+"""A temporary file of Arrow tables, for output that must wait until its schema or its destination is known."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from typing import IO, Any
+
+import msgspec
+
+from jobrunner.formats.lazy import pa
+
+
+class Workspace(msgspec.Struct, frozen=True):
+    """What a writer needs from its task to postpone its work."""
+
+    directory: Callable[[], str | None] = lambda: None  # Creates the directory for temporary files. None: the system's.
+    progress: Callable[[], None] = lambda: None  # Resets the task's timeout.
+
+
+_LENGTH = struct.Struct("<Q")
+
+
+class Spool:
+    """Tables in a file without a name, which is created on first use and disappears with this object."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        self._workspace = workspace
+        self._file: IO[bytes] | None = None
+        self._end = 0
+
+    def add(self, table: Any) -> int:
+        """Store a table or record batch, and return its position. Raises OSError."""
+        if self._file is None:
+            import tempfile
+
+            self._file = tempfile.TemporaryFile(dir=self._workspace.directory())  # noqa: SIM115
+        sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+        with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
+            writer.write(table)
+        data, position = sink.getvalue(), self._file.seek(self._end)
+        self._end += self._file.write(_LENGTH.pack(len(data))) + self._file.write(data)
+        return position
+
+    def read(self, position: int) -> Any:
+        """Return the table at a position. Raises OSError."""
+        assert self._file is not None
+        self._file.seek(position)
+        (size,) = _LENGTH.unpack(self._file.read(_LENGTH.size))
+        options = pa.ipc.IpcReadOptions(use_threads=False)
+        return pa.ipc.open_stream(self._file.read(size), options=options).read_all()
+
+    def __del__(self) -> None:
+        if self._file is not None:
+            self._file.close()

@@ -1,0 +1,460 @@
+"""Rows, and their conversion to Arrow columns.
+
+    dict, dataclass, pydantic model ──► capture_rows ──► plain dicts ──► column_of ──► struct array
+    Arrow table ──────────────────────► capture_table ───────────────────────────────► struct array
+
+`row_type` describes such an array for the masters, which merge the types of all tasks, and `conform` converts an array
+to the merged or declared type. Values are never coerced silently: what cannot be converted raises NoColumn, whose
+message names the field.
+
+Common types are built from buffers, because `pa.array` imports pandas, which takes longer than a short task.
+"""
+
+import base64
+import dataclasses
+from array import array
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, date, datetime, timedelta
+from enum import Enum
+from functools import lru_cache
+from itertools import chain, repeat
+from operator import floordiv, is_not, sub
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.arrow import binary_column, cast_bytes, number_column, text_column
+from jobrunner.formats.values import types
+from jobrunner.formats.values.object_reuse import IMMUTABLE, is_row
+from jobrunner.formats.values.types import NO_TEXT, NoColumn
+from jobrunner.spec.column_types import ColumnType, describe_conflict, merge_row_types
+
+FIELDS_MAX = 4_000  # Per struct, because the masters store the schema.
+
+_NONE = type(None)
+_SIZED = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
+_NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")
+_SCALARS = IMMUTABLE | _NUMPY_SCALARS
+_EPOCH = datetime(1970, 1, 1)
+_MICROSECOND = timedelta(microseconds=1)
+_OPAQUE = "arrow "  # Prefix of a type that merges only with itself. Its name and its serialized form follow.
+
+
+class NotRow(NoColumn):
+    """An item that is not a row. `args[0]` is the item."""
+
+
+# --- capturing -------------------------------------------------------------------------------------------------------
+
+
+def capture_rows(items: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return rows as dicts that share no mutable object with them. Raises NotRow, NoColumn.
+
+    Each row is copied before the iterator advances, so user code may reuse it.
+    """
+    is_flat = _SCALARS.issuperset
+    return [row.copy() if type(row) is dict and is_flat(map(type, row.values())) else _capture(row) for row in items]
+
+
+def _capture(row: Any) -> dict[str, Any]:
+    fields = row if type(row) is dict else _fields_of(row) if is_row(row) else None
+    if not isinstance(fields, dict):
+        raise NotRow(row)
+    captured = fields.copy()
+    for name, value in fields.items():
+        if type(value) not in _SCALARS:
+            try:
+                captured[name] = _plain(value)
+            except (NoColumn, RecursionError) as error:
+                raise NoColumn(f"field {name!r}: {error}") from None
+    return captured
+
+
+def _fields_of(row: Any) -> Any:
+    if isinstance(row, Mapping):
+        return dict(row)
+    if dataclasses.is_dataclass(row):
+        return {name: getattr(row, name) for name in _field_names(type(row))}  # type: ignore[arg-type]
+    return row.model_dump()
+
+
+@lru_cache(maxsize=256)
+def _field_names(kind: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(kind))
+
+
+def _plain(value: Any) -> Any:
+    """Return a deep copy that consists of scalars, lists, tuples, dicts and numeric numpy arrays. Raises NoColumn."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return value
+    if kind is list or kind is tuple:
+        return kind(value if _SCALARS.issuperset(map(type, value)) else map(_plain, value))
+    if kind is dict:
+        return {name: item if type(item) in _SCALARS else _plain(item) for name, item in value.items()}
+    if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
+        return np.array(value, value.dtype.type) if value.ndim else value[()]
+    if isinstance(value, Enum):
+        return _plain(value.value)
+    if isinstance(value, UUID):
+        return str(value)
+    if isinstance(value, tuple) and hasattr(value, "_asdict"):
+        return _plain(value._asdict())
+    return _plain(_fields_of(value) if is_row(value) else types.plain_value(value))
+
+
+def capture_table(table: Any) -> Iterable[Any]:
+    """Yield a copy of a table or record batch as struct arrays, at least one. Raises NoColumn."""
+    names = table.schema.names
+    if len(set(names)) < len(names):
+        raise NoColumn(f"the table has several columns named {max(names, key=names.count)!r}")
+    if not len(table):
+        yield pa.nulls(0, pa.struct(list(table.schema)))
+    for batch in filter(len, table.to_batches() if isinstance(table, pa.Table) else [table]):
+        yield pa.concat_arrays([batch.to_struct_array()])  # User code may reuse the memory of a numpy array.
+
+
+# --- types -----------------------------------------------------------------------------------------------------------
+
+
+def row_type(kind: Any) -> ColumnType:
+    """Return the column type of an Arrow type. Layouts of the same values, such as dictionaries, have the same type."""
+    if pa.types.is_struct(kind):
+        return {field.name: row_type(field.type) for field in kind}
+    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
+        return ["list", row_type(kind.value_type)]
+    if pa.types.is_dictionary(kind):
+        return row_type(kind.value_type)
+    if (family := _family(kind)) in ("str", "bytes") and not pa.types.is_fixed_size_binary(kind):
+        return family
+    if pa.types.is_timestamp(kind) and kind.unit == "us" and kind.tz:
+        return f"datetime {kind.tz}"
+    if pa.types.is_decimal128(kind) and kind.precision == 38 and kind.scale:
+        return f"decimal {kind.scale}"
+    known = None if isinstance(kind, pa.BaseExtensionType) else _sized_types().get(kind) or types.type_of_arrow(kind)
+    return known or f"{_OPAQUE}{kind} {encode_arrow_schema(pa.schema([('', kind)]))}"
+
+
+@lru_cache(maxsize=1)
+def _sized_types() -> dict[Any, str]:
+    return {pa.type_for_alias(name): name for name in _SIZED}
+
+
+def arrow_type(kind: ColumnType) -> Any:
+    """Return the Arrow type of a result of `row_type`."""
+    if isinstance(kind, dict):
+        return pa.struct([(name, arrow_type(item)) for name, item in kind.items()])
+    if isinstance(kind, list):
+        return pa.list_(arrow_type(kind[1]))
+    if kind.startswith(_OPAQUE):
+        return decode_arrow_schema(kind.rpartition(" ")[2]).field(0).type
+    return pa.type_for_alias(kind) if kind in _SIZED else types.arrow_type(kind)
+
+
+def encode_arrow_schema(schema: Any) -> str:
+    return base64.b64encode(schema.serialize()).decode()
+
+
+def decode_arrow_schema(text: str) -> Any:
+    return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(text)))
+
+
+def widened(one: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
+    """Return the narrowest type for the values of both. Raises NoColumn."""
+    merged = merge_row_types(one, other)
+    if merged is None:
+        raise NoColumn(f"{describe_conflict(one, other, path)}; a column must have one type")
+    if isinstance(merged, dict):
+        _check_width(merged, path)
+    return merged
+
+
+def _check_width(names: Any, path: str) -> None:
+    if len(names) > FIELDS_MAX:
+        fix = "use a list of pairs, or declare a map in schema=" if path else "put data in values, not in names"
+        raise _misfit(path, f"more than {FIELDS_MAX} different names; {fix}")
+
+
+def _misfit(path: str, reason: object) -> NoColumn:
+    return NoColumn(f"field {path!r}: {reason}" if path else f"the rows have {reason}")
+
+
+def _below(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name
+
+
+# --- Python values to arrays -----------------------------------------------------------------------------------------
+
+
+def column_of(values: Sequence[Any], target: Any = None, path: str = "") -> Any:
+    """Convert captured values to an array of the Arrow type `target`, or else of their own type. Raises NoColumn."""
+    kinds = set(map(type, values))
+    valid = None
+    if _NONE in kinds:
+        kinds.remove(_NONE)
+        valid = np.fromiter(map(is_not, values, repeat(None)), bool, len(values))
+        values = [value for value in values if value is not None]
+    try:
+        if not kinds:
+            column = pa.nulls(0, target or pa.null())
+        elif len(kinds) == 1:
+            column = _column_of_kind(kinds.pop(), values, target, path)
+        else:
+            column = _mixed_column(values, target, path)
+    except UnicodeError as error:
+        raise _misfit(path, NO_TEXT) from error
+    except (pa.ArrowException, OverflowError) as error:
+        raise _misfit(path, error) from error
+    if valid is not None:
+        column = column.take(_numbers(np.maximum(np.cumsum(valid) - 1, 0), valid=valid))
+    return column if target is None else conform(column, target, path)
+
+
+def _column_of_kind(kind: type, values: Sequence[Any], target: Any, path: str) -> Any:
+    if kind is dict:
+        is_map = target is not None and pa.types.is_map(target)
+        return _map_column(values, target, path) if is_map else _struct_column(values, target, path)
+    if kind in (list, tuple, np.ndarray):
+        return _sequence_column(kind, values, target, path)
+    if kind in _NUMPY_SCALARS:
+        return _numbers(np.array(values, kind))
+    if kind in _BUILDERS and (column := _BUILDERS[kind](values)) is not None:
+        return column
+    try:
+        column_type = types.type_of(values)
+        if column_type is None:
+            raise NoColumn("the values have no common type, as for datetimes with and without a time zone")
+        return _datetimes(values, column_type) if kind is datetime else types.to_column(values, column_type)
+    except NoColumn as error:
+        raise _misfit(path, error) from error
+
+
+def _mixed_column(values: Sequence[Any], target: Any, path: str) -> Any:
+    """Convert the values of each class separately, and interleave the results."""
+    rows: dict[type, list[int]] = {kind: [] for kind in dict.fromkeys(map(type, values))}
+    for number, value in enumerate(values):
+        rows[type(value)].append(number)
+    columns = [column_of([values[number] for number in numbers], target, path) for numbers in rows.values()]
+    if target is None:
+        merged: ColumnType = "null"
+        for column in columns:
+            merged = widened(merged, row_type(column.type), path)
+        columns = [conform(column, arrow_type(merged), path) for column in columns]
+    return pa.concat_arrays(columns).take(number_column(np.argsort(np.concatenate(list(rows.values())))))
+
+
+def field_names(rows: Sequence[dict[Any, Any]], path: str = "") -> list[str]:
+    """Return the names of all fields, in the order in which the rows have them. Raises NoColumn."""
+    first, names = list(rows[0]), dict.fromkeys(chain.from_iterable(rows))
+    _check_width(names, path)
+    for name in names:
+        if not isinstance(name, str):
+            raise _misfit(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
+    if len(names) == len(first):
+        return first
+    ordered: ColumnType = {}
+    for shape in dict.fromkeys(map(tuple, rows)):
+        if not ordered.keys() >= set(shape):
+            ordered = merge_row_types(ordered, dict.fromkeys(shape, "null"))
+    return list(ordered)
+
+
+def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
+    """Return a field of each row, or None where it is missing."""
+    return list(map(dict.get, rows, repeat(name)))
+
+
+def _struct_column(rows: Sequence[dict[Any, Any]], target: Any, path: str) -> Any:
+    targets = {field.name: field.type for field in target} if target and pa.types.is_struct(target) else {}
+    names = field_names(rows, path)
+    columns = [column_of(field_values(rows, name), targets.get(name), _below(path, name)) for name in names]
+    return struct_of(dict(zip(names, columns, strict=True)), len(rows))
+
+
+def struct_of(columns: Mapping[str, Any], length: int) -> Any:
+    """Return a struct array without nulls. Unlike `from_arrays`, this keeps the length if there are no columns."""
+    kind = pa.struct([(str.__str__(name), column.type) for name, column in columns.items()])
+    return pa.Array.from_buffers(kind, length, [None], children=list(columns.values()))
+
+
+def _map_column(values: Sequence[dict[Any, Any]], target: Any, path: str) -> Any:
+    keys = column_of(list(chain.from_iterable(values)), target.key_type, path)
+    items = column_of(list(chain.from_iterable(map(dict.values, values))), target.item_type, path)
+    return pa.MapArray.from_arrays(_offsets(values), keys, items)
+
+
+def _sequence_column(kind: type, values: Sequence[Any], target: Any, path: str) -> Any:
+    """Convert lists, tuples or arrays to lists. Tuples whose items have different types become structs f0, f1 ..."""
+    if target is not None and pa.types.is_map(target):
+        try:
+            return _map_column(list(map(dict, values)), target, path)
+        except (TypeError, ValueError) as error:
+            raise _misfit(path, f"expected a dict or a list of pairs for {target}: {error}") from error
+    if kind is np.ndarray and {(value.dtype, value.ndim) for value in values} == {(values[0].dtype, 1)}:
+        return pa.ListArray.from_arrays(_offsets(values), _numbers(np.concatenate(values)))
+    is_list = target is not None and _is_list(target)
+    try:
+        items = column_of(list(chain.from_iterable(values)), target.value_type if is_list else None, path)
+    except NoColumn:
+        if kind is not tuple or is_list or len(set(map(len, values))) > 1:
+            raise
+        return _struct_column([{f"f{at}": item for at, item in enumerate(value)} for value in values], target, path)
+    return pa.ListArray.from_arrays(_offsets(values), items)
+
+
+def _offsets(values: Sequence[Any]) -> Any:
+    ends = np.zeros(len(values) + 1, np.int64)
+    np.cumsum(np.fromiter(map(len, values), np.int64, len(values)), out=ends[1:])
+    return number_column(ends).cast(pa.int32())
+
+
+def _numbers(numbers: Any, kind: Any = None, *, valid: Any = None) -> Any:
+    """Wrap a numpy vector. `valid` is False where the result is null."""
+    data = np.packbits(numbers, bitorder="little") if numbers.dtype == bool else np.ascontiguousarray(numbers)
+    bitmap = None if valid is None else pa.py_buffer(np.packbits(valid, bitorder="little"))
+    return pa.Array.from_buffers(kind or pa.from_numpy_dtype(numbers.dtype), len(numbers), [bitmap, pa.py_buffer(data)])
+
+
+def _integers(values: Sequence[int]) -> Any:
+    try:
+        return _numbers(np.frombuffer(array("q", values), np.int64))
+    except OverflowError:
+        return None
+
+
+def _strings(values: Sequence[str]) -> Any:
+    column = text_column(values)
+    try:
+        column.validate(full=True)
+    except pa.ArrowInvalid as error:
+        raise UnicodeError from error
+    return column
+
+
+def _dates(values: Sequence[date]) -> Any:
+    return _numbers(np.fromiter(map(date.toordinal, values), np.int32, len(values)) - _EPOCH.toordinal(), pa.date32())
+
+
+def _datetimes(values: Sequence[datetime], kind: ColumnType) -> Any:
+    epoch = _EPOCH if kind == "datetime" else _EPOCH.replace(tzinfo=UTC)
+    micros = map(floordiv, map(sub, values, repeat(epoch)), repeat(_MICROSECOND))
+    return _numbers(np.fromiter(micros, np.int64, len(values)), types.arrow_type(kind))
+
+
+_BUILDERS: dict[type, Callable[[Sequence[Any]], Any]] = {
+    str: _strings,
+    int: _integers,
+    float: lambda values: _numbers(np.frombuffer(array("d", values), np.float64)),
+    bool: lambda values: _numbers(np.frombuffer(bytes(values), bool)),
+    bytes: binary_column,
+    date: _dates,
+}
+
+
+# --- arrays to a wider or declared type ------------------------------------------------------------------------------
+
+
+def conform(column: Any, target: Any, path: str = "") -> Any:
+    """Convert an array to an Arrow type. Missing fields become null. Raises NoColumn.
+
+    Only conversions within a family of types are allowed, so text is not parsed and numbers are not formatted. They
+    must be exact, except that floats are rounded to a narrower float.
+    """
+    kind = column.type
+    try:
+        if kind == target and _allows_nulls(target):
+            return column
+        if pa.types.is_null(kind):
+            return pa.nulls(len(column), target)
+        if pa.types.is_dictionary(kind):
+            return conform(column.dictionary_decode(), target, path)
+        if pa.types.is_dictionary(target):
+            return conform(column, target.value_type, path).dictionary_encode().cast(target)
+        if pa.types.is_struct(kind) and pa.types.is_struct(target):
+            return _conform_struct(column, target, path)
+        if _is_list(kind) and _is_list(target):
+            return _conform_list(column, target, path)
+        if isinstance(target, pa.BaseExtensionType):
+            return pa.ExtensionArray.from_storage(target, conform(column, target.storage_type, path))
+        return _conform_scalars(column, target, path)
+    except pa.ArrowException as error:
+        raise _misfit(path, f"a value does not fit the type {target}: {error}") from error
+
+
+def _allows_nulls(kind: Any) -> bool:
+    fields = [] if pa.types.is_map(kind) else [kind.field(number) for number in range(kind.num_fields)]
+    return all(field.nullable and _allows_nulls(field.type) for field in fields)
+
+
+def _is_list(kind: Any) -> bool:
+    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
+
+
+def _conform_struct(column: Any, target: Any, path: str) -> Any:
+    children = {field.name: child for field, child in zip(column.type, column.flatten(), strict=True)}
+    columns = []
+    for field in target:
+        name = _below(path, field.name)
+        columns.append(conform(children.pop(field.name, pa.nulls(len(column))), field.type, name))
+        if not field.nullable and columns[-1].null_count > column.null_count:
+            raise _misfit(name, "it is missing or None, but the schema does not allow nulls")
+    for name in children:
+        raise _misfit(_below(path, name), f"the schema has no such field, only {[field.name for field in target]}")
+    bitmap = pa.concat_arrays([column.is_valid()]).buffers()[1] if column.null_count else None
+    return pa.Array.from_buffers(target, len(column), [bitmap], children=columns)
+
+
+def _conform_list(column: Any, target: Any, path: str) -> Any:
+    items = conform(column.flatten(), target.value_type, path)
+    if items.null_count and not target.value_field.nullable:
+        raise _misfit(path, "an item is None, but the schema does not allow nulls")
+    lengths = pc.coalesce(pc.list_value_length(column).cast(pa.int32()), _numbers(np.zeros(len(column), np.int32)))
+    offsets = pa.concat_arrays([_numbers(np.zeros(1, np.int32)), pc.cumulative_sum(lengths)])
+    lists = pa.ListArray.from_arrays(offsets, items, mask=column.is_null() if column.null_count else None)
+    return lists.cast(target)
+
+
+def _conform_scalars(column: Any, target: Any, path: str) -> Any:
+    found, wanted = _family(column.type), _family(target)
+    if found != wanted and (found, wanted) not in _CONVERSIONS:
+        shown = next((f" such as {value!r:.100}" for value in map(_shown, column.drop_null()[:1])), "")
+        raise _misfit(path, f"found {column.type}{shown}, but the schema has {target}")
+    if found in ("str", "bytes"):
+        return cast_bytes(column, target)
+    if wanted == "float":
+        exact = column.cast(pa.float64())
+        if found == "decimal" and not exact.cast(column.type).equals(column):
+            raise _misfit(path, f"a value has more digits than a {target}")
+        result = exact.cast(target)
+        if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
+            raise _misfit(path, f"a value is too large for a {target}")
+        return result
+    if (found, wanted) == ("int", "decimal"):  # Arrow would require room for the largest integer of the type.
+        column = column.cast(pa.decimal128(38, 0))
+    return column.cast(target)
+
+
+def _shown(scalar: Any) -> Any:
+    try:
+        return scalar.as_py()
+    except (ValueError, OverflowError):
+        return scalar.type
+
+
+_CONVERSIONS = {("int", "float"), ("float", "int"), ("int", "decimal"), ("decimal", "int"), ("decimal", "float")}
+
+
+def _family(kind: Any) -> str:
+    """Return a name that is shared by the types of the same values in different sizes or units."""
+    if pa.types.is_timestamp(kind):
+        return "instant" if kind.tz else "datetime"
+    if kind in (pa.string(), pa.large_string(), pa.string_view()):
+        return "str"
+    if kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or pa.types.is_fixed_size_binary(kind):
+        return "bytes"
+    tests = {"int": "integer", "float": "floating", "decimal": "decimal", "date": "date", "time": "time"}
+    tests |= {"duration": "duration", "map": "map"}
+    return next((name for name, test in tests.items() if getattr(pa.types, f"is_{test}")(kind)), str(kind))

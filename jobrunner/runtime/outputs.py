@@ -1,0 +1,320 @@
+"""The outputs of an attempt: the job's result, as pairs or rows, and its named outputs.
+
+    final stage      results ──► PartWriter or RowBuffer ──► staged parts
+                     named_output() ──► RowBuffer ─────────► staged parts
+    other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
+
+Either way, the rows of a named output are stored together with the attempt's other results, so they count exactly when
+those do. Bad records take the same two paths.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, BinaryIO, cast
+
+import pyarrow as pa
+
+from jobrunner.commit.committer import AttemptFiles
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
+from jobrunner.errors import Fatal
+from jobrunner.formats.outputs import BadOutput, PartWriter, describe, writing_rows
+from jobrunner.formats.registry import row_output
+from jobrunner.formats.rows import RowBuffer, as_bad_output
+from jobrunner.formats.spool import Spool, Workspace
+from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
+from jobrunner.formats.values.rows import capture_rows, capture_table
+from jobrunner.functions.context import Task
+from jobrunner.functions.keys import encode_keys
+from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import Start
+from jobrunner.runtime.inputs import TaskStorage
+from jobrunner.runtime.user_code import name_function_in_errors
+from jobrunner.shuffle.files.runs import RowsRun
+from jobrunner.shuffle.kernels.columns import make_rows, value_column
+from jobrunner.shuffle.kernels.sorting import sort_order
+from jobrunner.shuffle.map_side.batch_rows import table_pairs
+from jobrunner.shuffle.timing import phase, stopwatch
+from jobrunner.spec.column_types import NO_PAIRS, is_row_schema
+
+_NOTHING: Any = object()
+_SYNCS_MAX = 8  # Finished parts that are synced in the background while the next one is written.
+_NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
+_NAMED_KEY = ""  # In a side partition. It sorts before the keys of bad records, which are their positions.
+
+Chunk = Any  # A list of captured rows, or an Arrow table.
+
+
+class NamedRows:
+    """The receiver of an attempt's calls to `named_output(name).write`. It passes them on to `store` in chunks."""
+
+    def __init__(self, task: Task, names: Sequence[str], store: Callable[[str, Chunk], None]) -> None:
+        self._store = store
+        self._rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
+        self._lock = threading.Lock()  # User code may write from its own threads.
+        self._error: Exception | None = None
+        self._barred_thread: int | None = None
+        task.output_names, task.write_named = tuple(names), self.write
+
+    def write(self, name: str, row: Any) -> None:
+        """Add a row or a table. Raises BadOutput, Fatal, OSError."""
+        if self._barred_thread == threading.get_ident():
+            self._error = Fatal(
+                f"named_output({name!r}): written from a combine or partition function, which may run any number of "
+                "times; allowed: map and reduce functions"
+            )
+            raise self._error
+        with self._lock:
+            if type(row) is dict or not isinstance(row, pa.Table | pa.RecordBatch):
+                rows = self._rows[name]
+                try:
+                    rows += capture_rows((row,))
+                except ValueError:
+                    with _naming(name), as_bad_output():
+                        raise
+                if len(rows) >= _NAMED_ROWS:
+                    self._pass_on(name)
+                return
+            with _naming(name), as_bad_output():
+                batches = [pa.RecordBatch.from_struct_array(column) for column in capture_table(row)]
+            self._pass_on(name, *batches)
+
+    def flush(self) -> None:
+        """Pass on the remaining rows. Raises any earlier error again, in case user code caught it."""
+        if self._error is not None:
+            raise self._error
+        for name in self._rows:
+            self._pass_on(name)
+
+    def only_in(self, results: Iterable[Any]) -> Iterator[Any]:
+        """From now on, allow this thread to write only while it computes the next item of `results`."""
+        self._barred_thread = thread = threading.get_ident()
+
+        def guarded() -> Iterator[Any]:
+            self._barred_thread = None
+            for item in results:
+                self._barred_thread = thread
+                yield item
+                self._barred_thread = None
+            self._barred_thread = thread
+
+        return guarded()
+
+    def _pass_on(self, name: str, *tables: Any) -> None:
+        rows, self._rows[name] = self._rows[name], []
+        try:
+            with _naming(name):
+                for chunk in ([rows] if rows else []) + list(tables):
+                    self._store(name, chunk)
+        except Exception as error:
+            self._error = self._error or error
+            raise
+
+
+def _naming(name: str) -> Any:
+    return name_function_in_errors(f"named output {name!r}", BadOutput)
+
+
+class SidePartitions:
+    """The named outputs and bad records of an attempt that writes a block file. They follow its other partitions."""
+
+    def __init__(self, plan: JobPlan, start: Start, task: Task) -> None:
+        self._stage, self._partition = plan.stage(start.attempt.stage), start.attempt.partition
+        self._count = self._stage.side_partitions or int(plan.input.keeps_bad_records)
+        self._spool, self._positions = Spool(_workspace(task)), list[int]()
+        self.named = NamedRows(task, plan.named_outputs if self._stage.side_partitions else (), self._store)
+
+    def _store(self, name: str, chunk: Chunk) -> None:
+        self._positions.append(self._spool.add(make_rows(encode_keys([_NAMED_KEY]), value_column([(name, chunk)]))))
+
+    def partitions(self, bad_lines: Sequence[tuple[str, str]] = ()) -> tuple[list[Iterable[Any]], bool]:
+        """Return the sorted batches of each side partition, and whether there are any.
+
+        All bad records go to the first partition, which writes them to one file in the order of their keys.
+        """
+        self.named.flush()
+        partitions: list[Iterable[Any]] = [() for _ in range(self._count)]
+        if self._positions:
+            tables = map(self._spool.read, self._positions)
+            partitions[self._partition % self._count] = chain.from_iterable(table.to_batches() for table in tables)
+        if bad_lines:
+            keys, values = zip(*bad_lines, strict=True)
+            rows = make_rows(encode_keys(list(keys)), value_column(list(values)))
+            run = RowsRun(rows, sort_order(rows.column("key")), self._stage.shuffle)
+            partitions[0] = chain(partitions[0], run.batches())
+        return partitions, bool(self._positions or bad_lines)
+
+
+class FinalOutputs:
+    """The files of an attempt of a final stage. Write its results once, and then call `seal`.
+
+    Methods raise BadOutput, OSError, and any error of the code that produces the results.
+    """
+
+    def __init__(self, plan: JobPlan, start: Start, task: Task, storage: TaskStorage, files: AttemptFiles) -> None:
+        self._plan, self._start, self._task, self._storage, self._files = plan, start, task, storage, files
+        self._stage = plan.stage(start.attempt.stage)
+        self._output = plan.output_of(start.attempt)
+        self._buffers: dict[str, RowBuffer] = {}
+        self._bad_file: OutputWriter | None = None
+        self._named = NamedRows(task, plan.named_outputs, self._add_named)
+
+    # --- the result ---
+
+    def write(self, results: Iterable[Any]) -> int:
+        """Write pairs or rows, and return their number. The first item decides which they are."""
+        rest = iter(results)
+        first = next(rest, _NOTHING)
+        if first is _NOTHING:
+            return self._write_nothing()
+        items = chain((first,), rest)
+        if is_row(first) or (self._expects_rows and not is_pair(first)):
+            return self._write_rows(lambda buffer: buffer.add_all(items))
+        with self.writing_pairs() as writer:
+            writer.write_pairs(items)
+        return writer.records
+
+    def write_tables(self, tables: Iterable[Any]) -> int:
+        """Write the results of a batch function, and return the number of their rows."""
+        rest = (table for table in tables if len(table) or (table.num_columns and not _has_pairs(table)))
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+
+        def same_kind() -> Iterator[Any]:
+            for table in chain((first,), rest):
+                if _has_pairs(table) != _has_pairs(first):
+                    columns = f"the columns {table.schema.names} after one with {first.schema.names}"
+                    raise BadOutput(f"got a table with {columns}: {MIXED_RESULTS}")
+                yield table
+
+        if _has_pairs(first):
+            return self.write(chain.from_iterable(map(table_pairs, same_kind())))
+        return self._write_rows(lambda buffer: deque(map(buffer.add_table, same_kind()), 0))
+
+    @contextmanager
+    def writing_pairs(self) -> Iterator[PartWriter]:
+        """Open the part for at least one pair."""
+        if reason := self._output.format.rows_required():
+            raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
+        if self._expects_rows:
+            raise BadOutput(f"got (key, value) pairs, and another task got rows: {MIXED_RESULTS}")
+        with self._writing_part() as (_, writer):
+            yield writer
+
+    @property
+    def _expects_rows(self) -> bool:
+        return is_row_schema(self._start.schema) or bool(self._output.format.rows_required())
+
+    @contextmanager
+    def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
+        file = self._create(self._stage.output, "", self._output.extension)
+        with self._storage.write_part(self._plan, self._start, file, _workspace(self._task)) as writer:
+            yield file, writer
+        describe(file, writer)
+
+    def _write_nothing(self) -> int:
+        if self._expects_rows:
+            return self._write_rows(lambda buffer: None)
+        with self._writing_part() as (file, _):
+            pass
+        if self._output.format.writes_rows() and self._output.format.shares_schema:
+            file.schema = (
+                file.schema or NO_PAIRS
+            )  # If other tasks yield rows, this part is rewritten with their schema.
+        return 0
+
+    def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
+        buffer = self._buffer(self._stage.output, self._start.schema)
+        fill(buffer)
+        self._write_parts(self._stage.output, buffer)
+        return buffer.records
+
+    # --- named outputs and bad records ---
+
+    def write_side_partition(self, pairs: Iterable[tuple[str, Any]]) -> None:
+        """Write what `SidePartitions` of the previous stage have stored."""
+        for key, value in pairs:
+            if key == _NAMED_KEY:
+                with _naming(value[0]):
+                    self._add_named(*value)
+            else:
+                self.write_bad_record(value, part=0)
+            self._task.progress()
+
+    def write_bad_record(self, line: str, *, part: int) -> None:
+        if self._bad_file is None:
+            self._bad_file = self._files.create(f"{BAD_RECORDS}/{part_name(part, '.jsonl')}", BAD_RECORDS)
+        self._bad_file.write(f"{line}\n".encode(), 1)
+
+    def _add_named(self, name: str, chunk: Chunk) -> None:
+        if name not in self._buffers:
+            schema = self._start.schema if name == self._stage.output else self._start.schemas.get(name, "")
+            self._buffers[name] = self._buffer(name, schema)
+        if isinstance(chunk, list):
+            self._buffers[name].add_rows(chunk)
+        else:
+            self._buffers[name].add_table(chunk)
+
+    def seal(self) -> list[OutputFile]:
+        """Write the named outputs, make all files durable, and return them for the attempt's report."""
+        self._named.flush()
+        for name, buffer in self._buffers.items():
+            if buffer.records:
+                with _naming(name):
+                    self._write_parts(name, buffer)
+        self._task.progress()
+        with phase("sync"):
+            files = self._files.seal()
+        stopwatch.moved("sync", sum(file.bytes for file in files))
+        return files
+
+    # --- part files ---
+
+    def _buffer(self, name: str, schema: str) -> RowBuffer:
+        format = row_output(self._plan.outputs.get(name, self._plan.output)).format
+        bytes_max = self._stage.shuffle.buffer_bytes // (2 + len(self._plan.named_outputs))
+        return self._storage.buffer_rows(
+            self._plan, self._start, name,
+            RowBuffer(format, schema, workspace=_workspace(self._task), bytes_max=bytes_max),
+        )  # fmt: skip
+
+    def _create(self, name: str, directory: str, extension: str) -> OutputWriter:
+        """Create a part. In a job with several outputs, it is in its output's subdirectory."""
+        attempt, plan = self._start.attempt, self._plan
+        is_named = name in plan.named_outputs  # Tasks of all final stages write those.
+        number = plan.output_partition(attempt) if is_named else self._stage.first_part + attempt.partition
+        return self._files.create(
+            f"{name + '/' if plan.outputs else ''}{directory}{part_name(number, extension)}", name
+        )
+
+    def _write_parts(self, name: str, buffer: RowBuffer) -> None:
+        output, schema = row_output(self._plan.outputs.get(name, self._plan.output)), buffer.file_schema()
+        syncs = deque[Future[None]]()
+        with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread unless there are partitions.
+            for number, (directory, batches) in enumerate(buffer.parts()):
+                file = self._create(name, directory, output.extension)
+                with writing_rows(output, cast("BinaryIO", file), schema) as writer:
+                    deque(map(writer.write_batch, batches), 0)
+                file.records = writer.records
+                if not number:  # They hold for all of the attempt's parts.
+                    file.schema, file.types = buffer.schema, buffer.types
+                if len(syncs) >= _SYNCS_MAX:
+                    syncs.popleft().result()
+                if directory:
+                    syncs.append(pool.submit(file.finish))
+            for sync in syncs:
+                sync.result()
+
+
+def _workspace(task: Task) -> Workspace:
+    return Workspace(lambda: task.scratch_directory, task.progress)
+
+
+def _has_pairs(table: Any) -> bool:
+    return sorted(table.schema.names) == ["key", "value"]

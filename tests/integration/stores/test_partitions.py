@@ -1,0 +1,60 @@
+"""Partitions and named outputs on each kind of store: committed, read, verified and replaced."""
+
+from collections.abc import Iterator
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+import fsspec
+import pytest
+
+import jobrunner as jr
+from jobrunner.commit.registry import committer_at
+from jobrunner.errors import CommitRefused
+from tests.support.local_jobs import run_locally
+from tests.support.stores.hdfs_server import webhdfs
+
+SERVERS = {"s3": "seaweed_server", "gs": "fake_gcs_server", "abfs": "azurite_server"}
+ROWS = [{"day": date(2026, 1, 1 + n % 3), "shop": ["a/b c%", "größe"][n % 2], "n": n} for n in range(6)]
+
+
+@pytest.fixture(params=[*SERVERS, "webhdfs"])
+def root(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    if request.param == "webhdfs":
+        with webhdfs(knows_options=True) as (url, _):
+            yield f"{url.rstrip('/')}/partitions"
+        return
+    for variable, value in request.getfixturevalue(SERVERS[request.param]).env.items():
+        monkeypatch.setenv(variable, value)
+    settings: dict[str, Any] = {}
+    fsspec.config.set_conf_env(settings)
+    for protocol, options in settings.items():
+        monkeypatch.setitem(fsspec.config.conf, protocol, options)
+    yield f"{request.param}://test/partitions"
+
+
+def convert(line: str) -> Iterator[dict[str, Any]]:
+    jr.named_output("copies").write(ROWS[int(line)])
+    yield ROWS[int(line)]
+
+
+def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
+    formats: dict[str, Any] = {"outputs": {"copies": jr.JsonLines(partition_by="day")}}
+    job, url = jr.Job(map=convert, output_format=jr.Parquet(partition_by=["day", "shop"]), **formats), f"{root}/out"
+
+    def numbered(rows: Any) -> list[Any]:
+        return sorted(rows, key=lambda row: row["n"])
+
+    output = run_locally(job, tmp_path, ["0\n1\n2\n3", "4\n5"], url)
+    assert numbered(output) == numbered(output.arrow().to_table().to_pylist()) == ROWS
+    assert numbered(jr.open_output(url, name="copies")) == ROWS
+    copy = jr.Job(map=lambda row: [row], input_format="parquet", output_format="jsonl")
+    assert numbered(run_locally(copy, tmp_path, url, "copy")) == ROWS
+    assert committer_at(url).verify(url).problems == [] and committer_at(url).open_location(url).leftovers() == []
+    if any("cannot be replaced" in text for text in output.manifest.not_promised):
+        return
+    with pytest.raises(CommitRefused, match="would drop the partition"):
+        run_locally(job, tmp_path, ["0"], url, if_exists="replace")
+    assert numbered(jr.open_output(url)) == ROWS
+    assert list(run_locally(job, tmp_path, ["0"], url, if_exists="replace-all")) == ROWS[:1]
+    assert committer_at(url).verify(url).problems == []

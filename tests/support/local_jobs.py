@@ -1,0 +1,49 @@
+"""Jobs on real files in the test's process, with the real planner, tasks and committer, but without masters."""
+
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from jobrunner import Job, Output, open_output
+from jobrunner.api.shipping.pickling import step_codes
+from jobrunner.api.submission import make_request, prepare
+from jobrunner.commit.registry import committer_for
+from jobrunner.ids import AttemptId
+from jobrunner.planner.plan import decode_plan
+from jobrunner.protocol.worker import OutputDone, Winner, Winners
+from jobrunner.runtime.job_code import JobCode
+from jobrunner.runtime.replay import LocalAttempts
+from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.testing.inline import _run_all
+
+
+def run_locally(job: Job, directory: Path, source: str | list[str], name: str = "out", **options: Any) -> Output:
+    """Run a job with the output `directory / name`, or the URL `name`. `source` is a URL, or each map task's lines."""
+    output = name if "://" in name else directory / name
+    home = Path(tempfile.mkdtemp(dir=directory))
+    if isinstance(source, list):
+        (home / "in").mkdir()
+        for number, line in enumerate(source):
+            (home / "in" / f"{number:04d}").write_text(f"{line}\n")
+        source = str(home / "in")
+    request = make_request(job, input=source, output=output, **options)
+    built = prepare(job, request, Settings(input=InputSection(split_files_max=1)), slots=lambda: 1, one_host=True)
+    plan = decode_plan(built.blobs[built.submit.plan])
+    attempts, winners = LocalAttempts(JobCode(plan, "", step_codes(job)), home), dict[int, Winner]()
+
+    def run(attempt: AttemptId, **more: Any) -> Any:
+        done = attempts.run(attempt, **more)
+        if isinstance(done, OutputDone):
+            partition = plan.output_partition(attempt)
+            winners[partition] = Winner(partition, attempt.attempt, done.token, done.files)
+        return done
+
+    committer = committer_for(plan)
+    committer.write_sentinel()
+    try:
+        committer.set_up()
+        _run_all(run, plan)
+        committer.publish(Winners(list(winners.values()), {}))
+    finally:
+        committer.clean_up()
+    return open_output(output)

@@ -1,0 +1,399 @@
+"""Rows as output: capturing, one schema, declared schemas and partitions, from the job's function to `open_output`."""
+
+import dataclasses
+import enum
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pydantic
+import pytest
+
+import jobrunner as jr
+from jobrunner.commit.reader import verify_output
+from jobrunner.errors import CommitRefused, TaskError
+from jobrunner.formats.rows import RowBuffer
+from jobrunner.spec.column_types import merge_schemas
+from jobrunner.storage.partition_columns import partition_directory
+from jobrunner.testing import run_inline
+from tests.support.local_jobs import run_locally
+
+FORMATS = ["parquet", "arrow", "csv", "jsonl"]
+
+
+def table_of(rows: Iterable[Any], format: Any = None, bytes_max: int = 1 << 25) -> Any:
+    buffer = RowBuffer(format or jr.Parquet(), bytes_max=bytes_max)
+    buffer.add_all(rows)
+    return pa.Table.from_batches([batch for _, some in buffer.parts() for batch in some], buffer.file_schema())
+
+
+def write(directory: Path, tasks: list[list[Any]], format: Any, name: str = "out", **options: Any) -> jr.Output:
+    """Run a job in which task N yields `tasks[N]`."""
+    job = jr.Job(map=lambda line: tasks[int(line)], output_format=format)
+    return run_locally(job, directory, [str(number) for number in range(len(tasks))], name, **options)
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclasses.dataclass(slots=True)
+class Point:
+    y: int
+    x: float
+
+
+class Order(pydantic.BaseModel):
+    number: int
+    at: Point
+    colour: Colour
+
+
+VALUES = {
+    "text": 'é,"\r\n', "empty": "", "none": None, "flag": True, "int": -3, "large": 1 << 70, "float": 0.1,
+    "bytes": b"\xff\\", "day": date(1, 1, 1), "time": time(1, 2), "naive": datetime(1969, 1, 2, 3, 4, 5, 6),
+    "zoned": datetime(2026, 7, 1, tzinfo=ZoneInfo("Europe/Berlin")), "decimal": Decimal("1.50"), "list": [1, None],
+    "nested": {"z": [{"at": date(2026, 1, 1)}], "a": 1},
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_values_and_field_order_round_trip(tmp_path: Path, format: str) -> None:
+    output = write(tmp_path, [[VALUES, {}]], format)
+    assert list(output) == [VALUES, dict.fromkeys(VALUES)]
+    assert [list(row) for row in output] == [output.columns] * 2 == [list(VALUES)] * 2
+    assert verify_output(output.url).ok
+
+
+def test_dataclasses_and_models_become_columns_in_declared_order() -> None:
+    table = table_of([Order(number=1, at=Point(2, 3.5), colour=Colour.RED), {"at": Point(4, 5)}])
+    assert table.schema == pa.schema(
+        {"number": pa.int64(), "at": pa.struct({"y": pa.int64(), "x": pa.float64()}), "colour": pa.string()}
+    )
+    assert table["colour"].to_pylist() == ["red", None]
+    assert table_of([Point(1, 2.5)]).to_pylist() == [{"y": 1, "x": 2.5}]
+
+
+def test_numpy_values_keep_their_types() -> None:
+    row = {"f": np.float32(0.5), "i": np.int8(1), "b": np.True_, "v": np.ones(2, "f4"), "m": np.ones((1, 2), "u2")}
+    table = table_of([row, {"v": np.ones(0, "f4")}])
+    lists = [pa.list_(pa.float32()), pa.list_(pa.list_(pa.uint16()))]
+    assert table.schema.types == [pa.float32(), pa.int8(), pa.bool_(), *lists]
+    assert table["v"].to_pylist() == [[1, 1], []]
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_reused_objects_are_captured_when_yielded(tmp_path: Path, format: str) -> None:
+    def reuse(line: str) -> Iterator[Any]:
+        flat, inner, vector = {"n": 0}, [0], np.zeros(1, int)
+        nested = {"inner": {"list": inner}, "vector": vector}
+        for number in range(3):
+            flat["n"] = inner[0] = vector[0] = number
+            yield from (flat, nested)
+
+    rows = list(run_locally(jr.Job(map=reuse, output_format=format), tmp_path, ["x"]))
+    assert [row["n"] for row in rows[::2]] == [0, 1, 2]
+    assert [(row["inner"]["list"], row["vector"]) for row in rows[1::2]] == [([n], [n]) for n in range(3)]
+
+
+@pytest.mark.parametrize("bytes_max", [1, 1 << 25])
+def test_schema_widens_within_a_part(bytes_max: int) -> None:
+    early = {"id": 1, "null": None, "nested": {"b": []}, "last": np.int8(1)}
+    late = {"id": 1.5, "null": "x", "new": date(2026, 1, 1), "nested": {"a": 1, "b": [2]}, "last": 1 << 40}
+    table = table_of([early] * 100 + [late], bytes_max=bytes_max)
+    assert table.column_names == list(late)
+    assert table.to_pylist() == [early | {"new": None, "nested": {"a": None, "b": []}}] * 100 + [late]
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_schema_widens_across_parts(tmp_path: Path, format: str) -> None:
+    output = write(tmp_path, [[], [{"a": 1, "c": None}], [{"a": 0.5, "b": "x", "c": True}], []], format)
+    rows = [{"a": 1, "b": None, "c": None}, {"a": 0.5, "b": "x", "c": True}]
+    assert list(output) == output.arrow().to_table().to_pylist() == rows
+    parts = sorted(Path(output.url).glob("part-*"))
+    if format == "parquet":
+        assert {pq.read_schema(part) for part in parts} == {pa.schema({"a": "f8", "b": "string", "c": "bool"})}
+    if format == "csv":
+        assert [part.read_text() for part in parts] == ["a,b,c\n", "a,b,c\n1,,\n", "a,b,c\n0.5,x,true\n", "a,b,c\n"]
+    if format == "jsonl":
+        assert [json.loads(line) for line in output.lines()] == [{"a": 1, "c": None}, rows[1]]
+
+
+def test_merged_schema_is_stable() -> None:
+    """The masters rerun a task until its schema equals the job's."""
+    one, other = (
+        '{"a":"int8","c":{"y":"null"},"v":["list","float32"]}',
+        '{"c":{"x":"str","y":"int"},"b":"uint8","a":"uint8"}',
+    )
+    merged = merge_schemas(one, other)
+    assert merged == '{"b":"uint8","a":"int","c":{"x":"str","y":"int"},"v":["list","float32"]}'
+    assert merge_schemas(merged, one) == merge_schemas(merged, other) == merged
+    assert merge_schemas('["str","int"]', one) == one
+    assert merge_schemas(one, '{"a":"str"}') is None
+
+
+def test_csv_without_header_and_with_one_column(tmp_path: Path) -> None:
+    rows = [{"a": "x;y"}, {"a": None}, {"a": ""}, {"a": "\udcff"}]
+    output = write(tmp_path, [rows], jr.Csv(delimiter=";", header=False))
+    assert Path(output.path(output.parts[0])).read_bytes() == b'"x;y"\n\n""\n\xff\n'
+    assert list(output) == rows
+
+
+def test_empty_dicts_are_null_in_parquet(tmp_path: Path) -> None:
+    assert list(write(tmp_path, [[{"a": {}, "b": [{"c": {}}]}]], "parquet")) == [{"a": None, "b": [{"c": None}]}]
+
+
+@pytest.mark.parametrize(
+    ("rows", "message"),
+    [
+        ([{"a": {"b": 1}}, {"a": {"b": "x"}}], "field 'a.b' has values of type int and of type str"),
+        ([{"a": 1}] * 50 + [{"a": True}], "field 'a' has values of type int and of type bool"),
+        ([{"a": (1 << 53) + 1}, {"a": 0.5}], "field 'a': a value does not fit the type double"),
+        ([{"a": datetime(2026, 1, 1)}, {"a": datetime(2026, 1, 1, tzinfo=UTC)}], "field 'a'.*time zone"),
+        ([{"a": {1, 2}}], "field 'a'.*set"),
+        ([{"a": "\udcff"}], "field 'a'.*undecodable"),
+        ([{1: 2}], "names must be strings"),
+        ([{"a": timedelta(1)}], "field 'a'.*total_seconds"),
+        ([{}], "no fields"),
+        ([{"a": 1}, ("a", 1)], "either rows or"),
+        ([("a", 1), {"a": 1}], "must not yield pairs too"),
+        ([{"a": 1}, 5], "a row is a dict"),
+    ],
+)
+def test_invalid_rows_name_the_function_and_the_problem(rows: list[Any], message: str) -> None:
+    def convert(line: str) -> list[Any]:
+        return rows
+
+    with pytest.raises(TaskError, match=f"map function .*convert.*{message}"):
+        run_inline(jr.Job(map=convert, output_format="parquet"), ["x"], mappers=1)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("order", [1, -1])
+def test_rows_and_pairs_in_different_tasks_are_an_error(tmp_path: Path, format: str, order: int) -> None:
+    with pytest.raises(TaskError, match=r"map function .*lambda.*either rows or"):
+        write(tmp_path, [[{"a": 1}], [("a", 1)]][::order], format)
+
+
+def test_text_formats_refuse_rows_with_the_fix(tmp_path: Path) -> None:
+    with pytest.raises(TaskError, match=r'Text writes only .*use output_format="parquet"'):
+        write(tmp_path, [[{"a": 1}]], "text")
+
+
+def test_returned_model_is_not_mistaken_for_pairs() -> None:
+    with pytest.raises(TaskError, match="yield row"):
+        run_inline(jr.Job(map=lambda line: Order(number=1, at=Point(1, 1), colour=Colour.RED)), ["x"])
+
+
+def test_batch_function_keeps_any_columns(tmp_path: Path) -> None:
+    columns = {
+        "small": pa.array([1, None], pa.int16()),
+        "at": pa.array([1_000, 2_000], pa.timestamp("ns")),
+        "price": pa.array([Decimal("1.5"), None], pa.decimal128(5, 2)),
+        "vector": pa.array([[1], [2]], pa.list_(pa.float32(), 1)),
+        "map": pa.array([[("a", 1)], None], pa.map_(pa.string(), pa.int8())),
+    }
+    first = pa.table(columns | {"name": pa.array(["a", "b"]).dictionary_encode()})
+    tables = [first.slice(0, 0), first, pa.table({"name": pa.array(["c"], pa.large_string())})]
+    job = jr.Job(map=jr.batch(lambda lines: tables[int(lines[0][0].as_py())]), output_format="parquet")
+    table = run_locally(job, tmp_path, ["0", "1", "2"]).arrow().to_table()
+    assert table["name"].to_pylist() == ["a", "b", "c"]
+    assert table.select(list(columns)).slice(0, 2).equals(pa.table(columns))
+
+
+SCHEMA = pa.schema(
+    [
+        pa.field("id", pa.int32(), nullable=False), ("price", pa.decimal128(5, 2)), ("score", pa.float32()),
+        ("tags", pa.map_(pa.int8(), pa.string())), ("vector", pa.list_(pa.float32(), 2)), ("at", pa.timestamp("ms")),
+        ("inner", pa.struct([pa.field("x", pa.uint8(), nullable=False)])), ("kind", pa.dictionary("int8", "string")),
+    ],
+    {"owner": "me"},
+)  # fmt: skip
+
+
+def test_declared_schema_is_the_schema_of_every_part(tmp_path: Path) -> None:
+    full = {"price": 3, "id": 1, "score": 0.5, "tags": {1: "a"}, "vector": [1, 2.5], "inner": {"x": 1}, "kind": "k"}
+    output = write(tmp_path, [[], [full, {"id": 2.0, "at": datetime(2026, 1, 1)}]], jr.Parquet(schema=SCHEMA))
+    assert all(pq.read_schema(output.path(part)).equals(SCHEMA) for part in output.parts)
+    blank = dict.fromkeys(SCHEMA.names)
+    assert list(output) == [blank | full | {"tags": [(1, "a")]}, blank | {"id": 2, "at": datetime(2026, 1, 1)}]
+
+
+@pytest.mark.parametrize(
+    "misfit",
+    [{"id": None}, {"id": "1"}, {"id": 1.5}, {"id": 1 << 31}, {"id": True}, {"other": 1}, {"price": Decimal("0.001")},
+     {"price": 0.5}, {"score": 1e300}, {"vector": [1]}, {"at": date(2026, 1, 1)}, {"at": datetime.now(UTC)},
+     {"at": datetime(2026, 1, 1, microsecond=1)}, {"inner": {}}, {"inner": {"x": -1}}, {"kind": 1},
+     {"tags": {"a": "b"}}],
+    ids=str,
+)  # fmt: skip
+def test_row_that_does_not_fit_the_schema_names_the_field(misfit: dict[str, Any]) -> None:
+    with pytest.raises(TaskError, match=f"field '{next(iter(misfit))}"):
+        table_of([{"id": 1}, {"id": 1} | misfit], jr.Parquet(schema=SCHEMA))
+
+
+def test_rows_do_not_import_pandas() -> None:
+    """The import takes longer than a short task."""
+    code = (
+        "import sys, datetime as d, jobrunner as jr; from jobrunner.testing import run_inline; "
+        "row = {'a': 1, 'b': 'x', 'c': [0.5, None], 'd': d.date.today(), 'e': d.datetime.now(), 'f': {'g': True}}; "
+        "[run_inline(jr.Job(map=lambda line: [row, {'a': 0.5, 'd': None}], output_format=kind(partition_by='d')), 'x') "
+        "for kind in (jr.Parquet, jr.Csv, jr.JsonLines)]; print('pandas' in sys.modules)"
+    )
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "False\n"
+
+
+# --- partitions ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [("a b/c=%", "a%20b%2Fc%3D%25"), ("ü~.-_", "ü~.-_"), (None, "__HIVE_DEFAULT_PARTITION__"), (-1, "-1"),
+     (date(2026, 1, 2), "2026-01-02"), ("null", "%6Eull")],
+)  # fmt: skip
+def test_partition_directory_spelling(value: Any, text: str) -> None:
+    assert partition_directory("k", value) == f"k={text}"
+
+
+@pytest.mark.parametrize("value", ["", "__HIVE_DEFAULT_PARTITION__", "x" * 300, 1.5, True, datetime(2026, 1, 1), [1]])
+@pytest.mark.parametrize("format", [jr.Parquet, jr.JsonLines])
+def test_ambiguous_partition_values_are_refused(format: Any, value: Any) -> None:
+    with pytest.raises(TaskError, match="partition_by: field 'k'"):
+        table_of([{"k": value, "v": 1}], format(partition_by=["k"]))
+
+
+def test_invalid_partitioning_is_refused() -> None:
+    for names in (["_k"], ["a b"], ["k", "k"], [""], [1]):
+        with pytest.raises(jr.SpecError, match="partition_by"):
+            jr.Csv(partition_by=names)  # type: ignore[arg-type]
+    with pytest.raises(jr.SpecError, match="partition_by 'score' of type float"):
+        jr.Parquet(schema=SCHEMA, partition_by="score")
+    with pytest.raises(jr.SpecError, match="partition_by needs rows"):
+        jr.Job(map=str.split, reduce=jr.Count(), output_format=jr.Parquet(partition_by="key"))
+    with pytest.raises(TaskError, match="partition_by needs rows"):
+        run_inline(jr.Job(map=lambda line: [(line, 1)], output_format=jr.Parquet(partition_by="key")), "x")
+    with pytest.raises(TaskError, match="no row has the field 'dya'"):
+        table_of([{"day": 1, "v": 1}], jr.Parquet(partition_by="dya"))
+
+
+@pytest.mark.parametrize("format", [jr.Parquet, jr.Csv, jr.JsonLines])
+def test_partition_columns_keep_their_types(tmp_path: Path, format: Any) -> None:
+    rows = [
+        {"n": 7, "v": "a", "day": date(2026, 1, 2), "zip": "01234"},
+        {"n": None, "v": "b", "day": date(2026, 1, 3), "zip": "a.b"},
+        {"n": None, "v": "c", "day": date(2026, 1, 3), "zip": "a_b"},
+    ]
+    output = write(tmp_path, [rows[:1], [], rows[1:]], format(partition_by=["day", "n", "zip"]))
+    assert output.parts[0].name == f"day=2026-01-02/n=7/zip=01234/part-00000{format.extension}"
+    assert list(output) == output.arrow().to_table().to_pylist() == rows
+    assert output.columns == list(rows[0]) and verify_output(output.url).ok
+    for number, (below, count) in enumerate([("", 3), ("/day=2026-01-02", 1), ("/**/part-*", 3)]):
+        function = jr.batch(lambda batch: batch) if number == 2 else lambda row: [row]
+        job = jr.Job(map=function, input_format=format(), output_format="arrow")
+        assert list(run_locally(job, tmp_path, output.url + below, f"again-{number}")) == rows[:count]
+    (tmp_path / "out/day=2026-01-02/n=7/stray").write_text("{}")
+    assert verify_output(output.url).problems == ["day=2026-01-02/n=7/stray is not in the manifest"]
+    with pytest.raises(jr.SpecError, match="n=7/stray"):
+        write(tmp_path, [rows], "jsonl", if_exists="replace-all")
+
+
+def test_many_partitions_need_few_open_files_and_one_file_each(tmp_path: Path) -> None:
+    """The rows pass through the spool several times, and every time each partition has some."""
+    buffer = RowBuffer(jr.Parquet(partition_by="k"), bytes_max=1 << 14)
+    before = len(os.listdir("/dev/fd"))
+    buffer.add_all({"k": number % 100, "v": number} for number in range(10_000))
+    assert len(os.listdir("/dev/fd")) == before + 1
+    parts = {directory: [batch["v"].to_pylist() for batch in batches] for directory, batches in buffer.parts()}
+    assert parts == {f"k={k}/": [list(range(k, 10_000, 100))] for k in range(100)}
+
+
+def test_replace_refuses_to_drop_partitions(tmp_path: Path) -> None:
+    def days(*numbers: int, format: Any = jr.Csv(partition_by="day"), if_exists: str = "replace") -> list[int]:
+        rows = [{"day": number, "v": 0} for number in numbers]
+        return [row["day"] for row in write(tmp_path, [rows], format, if_exists=if_exists)]
+
+    assert (days(1), days(1, 2)) == ([1], [1, 2])
+    with pytest.raises(CommitRefused, match=r"drop the partition day=1/.*overwrite_partitions.*each day.*replace-all"):
+        days(2, 3)
+    with pytest.raises(jr.SpecError, match="drop the partition day=1/ and 1 more"):  # Known before any work.
+        days(1, 2, format="csv")
+    assert [row["day"] for row in jr.open_output(tmp_path / "out")] == [1, 2]
+    assert (days(3, if_exists="replace-all"), days(if_exists="replace-all")) == ([3], [])
+    assert verify_output(str(tmp_path / "out")).ok
+
+
+# --- named outputs ---------------------------------------------------------------------------------------------------
+
+
+def noting_map(record: Any) -> Iterator[tuple[str, int]]:
+    word = record if isinstance(record, str) else record[0]
+    jr.named_output("seen").write({"stage": jr.task().stage, "word": word})
+    if word == "bad":
+        raise ValueError(word)
+    yield word, 1
+
+
+def noting_reduce(word: str, counts: Iterable[int]) -> Iterator[tuple[str, int]]:
+    jr.named_output("seen").write(pa.table({"stage": [jr.task().stage], "word": [word], "count": [sum(counts)]}))
+    yield word, 1
+
+
+def test_named_outputs_from_every_stage(tmp_path: Path) -> None:
+    step = jr.Step(map=noting_map, reduce=noting_reduce)
+    job = jr.Job(steps=[step, step], outputs={"seen": jr.Parquet(partition_by="stage"), "unused": "csv"})
+    output = run_locally(job, tmp_path, ["a", "b", "a"], reducers=2)
+    assert sorted(output) == [("a", 1), ("b", 1)]
+    seen = list(jr.open_output(output.url, name="seen"))
+    assert sorted(tuple(row.values()) for row in seen) == [
+        ("1-map", "a", None), ("1-map", "a", None), ("1-map", "b", None), ("1-reduce", "a", 2), ("1-reduce", "b", 1),
+        ("2-map", "a", None), ("2-map", "b", None), ("2-reduce", "a", 1), ("2-reduce", "b", 1),
+    ]  # fmt: skip
+    assert list(jr.open_output(output.url, name="unused")) == []
+    assert sorted(os.listdir(output.url)) == ["_SUCCESS", "main", "seen", "unused"] and verify_output(output.url).ok
+    named: dict[str, list[Any]] = {}
+    assert run_inline(job, ["a", "b", "a"], outputs=named) == [("a", 1), ("b", 1)]
+    assert sorted(map(str, named["seen"])) == sorted(map(str, seen)) and named["unused"] == []
+    run_locally(job, tmp_path, ["c"], reducers=1, if_exists="replace")
+
+
+@pytest.mark.parametrize("reduce", [None, jr.Sum()])
+def test_named_outputs_together_with_bad_records(tmp_path: Path, reduce: Any) -> None:
+    job = jr.Job(map=noting_map, reduce=reduce, on_error="keep", outputs={"seen": "jsonl"})
+    output = run_locally(job, tmp_path, ["a", "bad", "b"], reducers=2 if reduce else None)
+    assert sorted(output) == [("a", 1), ("b", 1)]
+    assert sorted(row["word"] for row in jr.open_output(output.url, name="seen")) == ["a", "b", "bad"]
+    (kept,) = Path(output.url).glob("_bad_records/*")
+    assert json.loads(kept.read_text())["record"] == "bad"
+
+
+def test_misuse_of_named_outputs_is_an_error() -> None:
+    def partition(key: str, reducers: int) -> int:
+        jr.named_output("seen").write({})
+        return 0
+
+    for function in ({"combine": noting_reduce}, {"partition": partition}):
+        with pytest.raises(jr.Fatal, match="from a combine or partition function"):
+            run_inline(jr.Job(map=noting_map, reduce=noting_reduce, outputs={"seen": "jsonl"}, **function), "aaaa")
+    with pytest.raises(jr.Fatal, match="found 'seen', allowed: none; declare it"):
+        run_inline(jr.Job(map=noting_map, reduce=jr.Sum(), on_error="skip"), "a")
+    with pytest.raises(TaskError, match="named output 'seen': expected a row"):
+        run_inline(jr.Job(map=lambda line: jr.named_output("seen").write(line), outputs={"seen": "csv"}), "a")
+    for outputs in ({"main": "csv"}, {"a/b": "csv"}, {"seen": "text"}, ["seen"]):
+        with pytest.raises(jr.SpecError, match="outputs: found"):
+            jr.Job(map=noting_map, outputs=outputs)  # type: ignore[arg-type]
+
+
+def test_input_sample_writes_no_named_rows() -> None:
+    named: dict[str, list[Any]] = {}
+    job = jr.Job(map=noting_map, reduce=jr.Sum(), partition=jr.TotalOrder(), outputs={"seen": "jsonl"})
+    assert len(run_inline(job, "abc", outputs=named)) == len(named["seen"]) == 3
