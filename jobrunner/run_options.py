@@ -148,6 +148,12 @@ def _parse_settings(name: str, value: object) -> object:
     return value
 
 
+def _parse_ray(name: str, value: object) -> object:
+    if not isinstance(value, bool) and not (isinstance(value, str) and re.fullmatch(r"[^/\s]+:\d{1,5}", value)):
+        raise _invalid(name, value, "True, or the host:port of a Ray head, such as head:6379")
+    return value
+
+
 def _invalid(name: str, value: object, allowed: str) -> SpecError:
     return SpecError(f"{name}: found {value!r}, allowed: {allowed}")
 
@@ -220,6 +226,15 @@ class LaunchOptions(TypedDict, total=False):
     cluster: Annotated[
         str | PathLike[str] | None,
         Option(Kind(_parse_path), "Directory of a running cluster.", shown_default="start a temporary local cluster"),
+    ]
+    ray: Annotated[
+        bool | str,
+        Option(
+            Kind(_parse_ray, bool),
+            "Run on Ray: the program's, the local one, or else a new one. Workers fill its free CPUs by default. "
+            'In Python, "head:6379" names another Ray.',
+            False,
+        ),
     ]
     masters: Annotated[int, Option(integer(1, 7), "Masters to start for this job.", 3)]
     workers: Annotated[int, Option(integer(1, 64), "Workers to start for this job.", 1)]

@@ -61,6 +61,7 @@ class Job(JobDefinition):
             job.run(input="books/", output="counts")                          # locally, with no setup
             job.run(input="books/", output="counts", cluster=".jobrunner")    # on a running cluster
             job.run(items=["a b", "b"], output="counts")                      # records from a list
+            job.run(input="books/", output="counts", ray=True)                # on Ray
 
         `input` is one location or a list, and `params` is a dict. The output is complete once it contains _SUCCESS.
 

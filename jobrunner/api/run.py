@@ -1,4 +1,4 @@
-"""Running a job to completion, on an embedded or an existing cluster.
+"""Running a job to completion, on an embedded cluster, on Ray, or on an existing cluster.
 
 An embedded cluster's processes are forked first, before this process has an event loop or threads, and start up while
 the job is validated and planned. Ctrl-C kills the job before stopping the cluster, so that its files are cleaned up.
@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,11 +25,12 @@ from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, check_names, resolve_options, select_options
 from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.settings import Settings
+from jobrunner.spec.settings import ClusterSection, Settings
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.cluster.job_cluster import JobCluster
+    from jobrunner.cluster.ray.job import RayJobCluster
     from jobrunner.planner.build import BuiltJob
 
 logger = logging.getLogger(__name__)
@@ -51,11 +53,18 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     launch = resolve_options(LaunchOptions, select_options(LaunchOptions, given))
     options = select_options(SubmitOptions, given)
     if launch["cluster"] is not None:
+        if launch["ray"]:
+            raise SpecError("ray: given together with cluster, allowed: one of them")
         with Client.from_dir(launch["cluster"], settings=launch["settings"]) as client:
             return client.submit(job, **options).wait()
     from jobrunner.api.notebook import notebook_progress
     from jobrunner.cluster.embedded import prefork_embedded
 
+    if launch["ray"]:
+        settings, request = resolve_settings(launch["settings"]), make_request(job, **options)
+        with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
+            end = run_embedded(on_ray, built, notebook_progress())
+        return result_for_python(end.status, f"--dir {end.kept}")
     launcher = prefork_embedded()
     try:
         settings = resolve_settings(launch["settings"])
@@ -82,6 +91,38 @@ def prepare_embedded(
     check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
     return built
+
+
+@contextlib.contextmanager
+def prepare_on_ray(
+    job: JobDefinition, request: JobRequest, settings: Settings, given: LaunchOptions
+) -> Iterator[tuple["RayJobCluster", "BuiltJob"]]:
+    """Plan a job and start a cluster for it on Ray, which stops at the end of the block.
+
+    Sizes that are neither `given` nor changed in the settings fit Ray's free CPUs. Raises SpecError or Unavailable.
+    """
+    from jobrunner.api.leftovers import clean_up_leftovers
+    from jobrunner.cluster.ray.job import RayRequest, start_job_cluster
+
+    launch, section = resolve_options(LaunchOptions, given), settings.cluster
+    workers = given.get("workers") or (section.workers if section.workers != ClusterSection().workers else None)
+    section = msgspec.structs.replace(section, masters=given.get("masters") or section.masters)
+    wanted = RayRequest(
+        launch["ray"] if isinstance(launch["ray"], str) else "",
+        msgspec.structs.replace(settings, cluster=section),
+        workers,
+        launch["slots"] or settings.worker.slots or None,
+    )
+    with contextlib.ExitStack() as stack:
+
+        @cache  # Lazy, so that most invalid jobs are refused before Ray is touched.
+        def cluster() -> "RayJobCluster":
+            return stack.enter_context(start_job_cluster(wanted))
+
+        clean_up_leftovers(request.output, request.job_id, settings)
+        built = prepare(job, request, settings, slots=lambda: cluster().slots)
+        cluster().begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
+        yield cluster(), built
 
 
 def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
@@ -147,6 +188,10 @@ def _follow(
             if on_status:
                 on_status(status)
         return (_wait_for_clean_up(handle) if has_workers() else None) or status
+    except SystemExit:  # Ray's handler for SIGTERM raises this.
+        handle.kill("interrupted")
+        _wait_for_clean_up(handle)
+        raise
     except KeyboardInterrupt as interrupt:
         handle.kill("interrupted")
         end = _wait_for_clean_up(handle)

@@ -59,7 +59,7 @@ from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.blobs import Spools, open_blob
-from jobrunner.storage.urls import canonical_url, shown_url
+from jobrunner.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.system import machine_bytes
 
 if TYPE_CHECKING:
@@ -256,6 +256,7 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
     inputs = tuple(chain.from_iterable(_file_urls(spec)))
     committer = choose_committer(spec.output, settings.output.commit)
     target = committer.validate(OutputRequest(spec.output, spec.if_exists, inputs))
+    refuse_ray_working_directory("output", target.url)
     if spec.if_exists == "replace":
         _check_partitioning(spec, target.url)
     return target

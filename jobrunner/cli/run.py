@@ -54,7 +54,6 @@ def run(
     sets: SetOpt = None,
     connect_timeout: ConnectTimeoutOpt = None,
     as_json: JsonOpt = False,
-    ray: Annotated[bool, typer.Option("--ray", help="Run the job on the local Ray cluster.")] = False,
     ray_address: Annotated[
         str | None, typer.Option("--ray-address", metavar="HOST:PORT", help="Run the job on this Ray cluster.")
     ] = None,
@@ -62,8 +61,9 @@ def run(
     """Run a job and wait for it to finish.
 
     By default the job runs locally: the command starts masters and a worker, and stops them afterwards. If the job
-    fails, their logs are kept and the location is printed. With --cluster or --dir, the job runs on an existing
-    cluster. Without --output, the result is printed to stdout.
+    fails, their logs are kept and the location is printed. A link to their web UI is printed at the start. With
+    --cluster or --dir, the job runs on an existing cluster, and with --ray on Ray.
+    Without --output, the result is printed to stdout.
 
     \b
     Examples:
@@ -76,12 +76,15 @@ def run(
     where, sets = ClusterOptions(cluster, directory, token_file, connect_timeout), sets or []
     has_cluster = bool(cluster or directory or os.environ.get("JOBRUNNER_CLUSTER"))
     launch, prints = select_options(LaunchOptions, arguments.options), "output" not in arguments.options
+    if ray_address:
+        launch["ray"] = ray_address
+    ray = bool(launch.get("ray"))
     if prints:
-        _check_prints(as_json=as_json, has_cluster=has_cluster or ray or bool(ray_address))
-    if ray or ray_address:
+        _check_prints(as_json=as_json, has_cluster=has_cluster or ray)
+    if ray:
         if cluster or directory:
             raise SpecError("--ray: given with --cluster or --dir, allowed: one of them")
-        _run_on_ray(arguments, where, ray_address or "", launch, config=config, sets=sets, as_json=as_json)
+        _run_on_ray(arguments, where, launch, config=config, sets=sets, as_json=as_json)
     elif has_cluster:
         if launch:
             raise SpecError("--masters, --workers, --slots: given with a running cluster, allowed: only without one")
@@ -207,35 +210,18 @@ def _run_embedded(
 def _run_on_ray(
     arguments: JobArguments,
     where: ClusterOptions,
-    address: str,
     launch: LaunchOptions,
     *,
     config: Path | None,
     sets: list[str],
     as_json: bool,
 ) -> None:
-    """Run the job on a job cluster on Ray. The settings provide the sizes that `launch` does not."""
-    from jobrunner.api.leftovers import clean_up_leftovers
-    from jobrunner.api.submission import prepare
-    from jobrunner.cluster.ray.launch import RayLauncher
+    from jobrunner.api.run import prepare_on_ray
 
     settings = settings_of(where, config=config, sets=sets)
-    size = {
-        "masters": settings.cluster.masters,
-        "workers": settings.cluster.workers,
-        "slots": settings.worker.slots or None,
-    }
-    launch = resolve_options(LaunchOptions, {**size, **launch})
-    masters, workers, slots = launch["masters"], launch["workers"], launch["slots"] or 1
     job, request = _load(arguments)
-    clean_up_leftovers(request.output, request.job_id, settings)
-    built = prepare(job, request, settings, slots=lambda: slots * workers)
-    launcher = RayLauncher(address, lambda line: print(f"jobrunner: {line}", file=sys.stderr))
-    with (
-        _signals_as_interrupts(),
-        launcher.start(settings, masters=masters, workers=workers, slots=slots) as cluster,
-    ):
-        end = _run_built(cluster, built, _usable_slots(job, request, lambda: slots * workers))
+    with _signals_as_interrupts(), prepare_on_ray(job, request, settings, launch) as (cluster, built):
+        end = _run_built(cluster, built, _usable_slots(job, request, lambda: cluster.slots))
     _conclude(end.status, as_json=as_json, kept=end.kept)
 
 
@@ -253,9 +239,13 @@ def _run_built(cluster: "JobCluster", built: "BuiltJob", slots: Callable[[], int
     """
     from jobrunner.api.run import run_embedded
     from jobrunner.cli.display import IdleSlotsHint, UserOutput, make_display
+    from jobrunner.rpc.tls import certificates_of
+    from jobrunner.web.run_link import run_link
 
     with make_display() as display, IdleSlotsHint(slots, display.write) as hint:
         printed = UserOutput(cluster.directory, display.write)
+        if certificates_of(cluster.settings.cluster) is None:  # Browsers have no client certificate.
+            display.write(f"web UI: {run_link(cluster.addresses[0], cluster.token, 0)}")
 
         def show(status: "JobStatus") -> None:
             display.show(msgspec.structs.replace(status, output=output or status.output))

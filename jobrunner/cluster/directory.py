@@ -86,6 +86,8 @@ class RayClusterRef(msgspec.Struct):
     head_pid: int = 0  # The Ray head started for this cluster, or 0 if Ray was already running.
     head_started: int = 0  # The head's start time in clock ticks since boot.
     bundles: list[int] = []  # Each master's bundle in the placement group.
+    worker_milli_cpus: int = 0  # What each worker reserves, or 0 for one CPU per slot.
+    is_detached: bool = True  # The actors outlive the driver that created them.
 
 
 class ClusterFile(msgspec.Struct):

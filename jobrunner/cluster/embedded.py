@@ -39,9 +39,7 @@ from jobrunner.cluster.run_directory import (
     delete_killed_run,
     hold,
     killed_runs,
-    mark_kept,
     mark_temporary,
-    record_job,
 )
 from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.ids import JobId
@@ -74,12 +72,8 @@ class EmbeddedCluster(JobCluster):
 
     def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
-        record_job(self.directory, job, output, is_unique=is_unique)
+        super().begin_job(job, output, is_unique=is_unique)
         threading.Thread(target=_delete_killed_runs, name="killed-runs", daemon=True).start()
-
-    def keep(self) -> None:
-        super().keep()
-        mark_kept(self.directory)
 
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         def listen() -> None:

@@ -5,6 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
+from jobrunner.cluster.run_directory import mark_kept, record_job
+from jobrunner.ids import JobId
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -57,6 +59,10 @@ class JobCluster(ABC):
         """The cluster's settings, including the paths of any TLS certificates."""
         return self._cluster.settings()
 
+    def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
+        """Record the job, so that its files can be cleaned up if this run is killed."""
+        record_job(self.directory, job, output, is_unique=is_unique)
+
     @abstractmethod
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with the reason, from another thread, if the job can never finish.
@@ -67,3 +73,4 @@ class JobCluster(ABC):
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""
         self._kept = True
+        mark_kept(self.directory)

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -192,7 +193,11 @@ def wait_accepting(cluster: ClusterDir, *, workers: int = 0) -> list[JobrunnerEr
     no leader is elected in time or a majority of the masters has exited.
     """
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
-    return asyncio.run(_wait_accepting(cluster, timeout_s, workers))
+    waiting = _wait_accepting(cluster, timeout_s, workers)
+    if asyncio._get_running_loop() is None:
+        return asyncio.run(waiting)
+    with ThreadPoolExecutor(1) as pool:  # This thread already runs a loop, as in a notebook.
+        return pool.submit(asyncio.run, waiting).result()
 
 
 def masters_of(cluster: ClusterDir) -> MasterClient:

@@ -122,6 +122,15 @@ def shown_url(text: str) -> str:
     return _SECRET.sub(r"\g<name>=***", text) if "?" in text else text
 
 
+def refuse_ray_working_directory(what: str, url: str) -> None:
+    """Raise SpecError for a canonical URL in the copy of a `working_dir`, where `ray job submit` starts a program."""
+    if "/runtime_resources/working_dir_files/" in url and is_local(url):
+        raise SpecError(
+            f"{what}: found {url}, in Ray's temporary copy of the working directory, which Ray deletes; "
+            "allowed: an absolute path on storage that all nodes share, or a URL such as s3://bucket/path"
+        )
+
+
 def refuse_password(url: str, what: str) -> None:
     """Raise SpecError for a URL that contains a password, which would persist in the masters' log."""
     if _PASSWORD.match(url):

@@ -11,6 +11,7 @@ expires after a minute by default, and is valid only in the process that issued 
 The cookie is HttpOnly and SameSite=Strict.
 """
 
+import math
 import secrets
 from typing import Annotated, TypeVar
 
@@ -72,6 +73,10 @@ class Login:
         ticket = secrets.token_urlsafe(16)
         self._tickets[ticket] = now + life_s, caller
         return ticket
+
+    def accept_ticket(self, ticket: str, caller: Caller) -> None:
+        """Accept a ticket that was made elsewhere. It is single-use, but does not expire."""
+        self._tickets[ticket] = math.inf, caller
 
     async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
         """Handle POST /tickets. Raises Denied or SpecError."""

@@ -9,10 +9,11 @@ from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.values import Message
 from jobrunner.rpc.client import MasterClient
 from jobrunner.web.app import App
-from jobrunner.web.authorization import READS, Authorizer, Caller, generation_key
+from jobrunner.web.authorization import READS, Authorizer, Caller, WebRole, generation_key
 from jobrunner.web.frontend import FrontEnd, HealthCheck, SharedUiServer
 from jobrunner.web.master_metrics import master_metrics
 from jobrunner.web.metrics import METRICS, metrics_response
+from jobrunner.web.run_link import RUN_USER, run_ticket
 from jobrunner.web.source import LogChunk, read_log
 
 _LEADER_S = 5.0  # Timeout for reaching the leader.
@@ -96,6 +97,8 @@ class MasterWebHandler:
         )
         self._app = App(self._source)
         self._frontend = FrontEnd(authorizer, self._handle, health=self._health)
+        ticket = run_ticket(parts.config.cluster_token, parts.config.master_id)
+        self._frontend.login.accept_ticket(ticket, Caller(WebRole.VIEW, RUN_USER))
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
         self._team = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
 

@@ -14,6 +14,7 @@ import contextlib
 import importlib
 import logging
 import math
+import shutil
 import threading
 import time
 from collections.abc import Collection
@@ -38,6 +39,7 @@ from jobrunner.cluster.ray.placement import (
     actors_of,
     common_options,
     daemon_actor,
+    keep_actor,
     master_names,
     ray_ref,
     worker_bundle,
@@ -85,6 +87,10 @@ class Autoscaler:
         self._stopping.set()
         self._thread.join(_CONNECT_S)
         self._request_nodes([])
+
+    def remove(self) -> None:
+        """Delete the cluster's directory on this node. Call this only after all daemons have stopped."""
+        shutil.rmtree(self._home, ignore_errors=True)
 
     def _run(self) -> None:
         while not is_bootstrapped(read_files(self._home)):
@@ -246,4 +252,4 @@ def autoscaler_actor(cluster: ClusterDir) -> Any:
     root = cluster.settings().ray.directory
     spec = DaemonSpec(cluster.cluster_id, "scaler", 0, root, master_names(cluster), ray_ref(cluster).namespace)
     options = common_options(cluster, spec.name_of()) | {"num_cpus": 0}
-    return import_ray().remote(Autoscaler).options(**options).remote(msgspec.msgpack.encode(spec))
+    return keep_actor(cluster, import_ray().remote(Autoscaler).options(**options).remote(msgspec.msgpack.encode(spec)))

@@ -183,6 +183,9 @@ class DaemonActor:
         self._node = ray.get_runtime_context().get_node_id()
         self._host = ray.util.get_node_ip_address()
         self._home = home_of(self._spec.root, self._node, self._spec.cluster_id)
+        # Ray has changed to the runtime environment's working directory, where tasks expect its files.
+        is_task_directory = self._spec.role == "worker" and "working_dir" in ray.get_runtime_context().runtime_env
+        self._working_directory = Path.cwd() if is_task_directory else self._home
         self._process: subprocess.Popen[bytes] | None = None
         self._starts = 0
         self._status: int | None = None
@@ -398,7 +401,7 @@ class DaemonActor:
                 stdout=log,
                 stderr=log,
                 env=env,
-                cwd=str(self._home),
+                cwd=str(self._working_directory),
                 start_new_session=True,
                 preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
             )

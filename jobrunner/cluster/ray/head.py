@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
@@ -16,12 +17,14 @@ from typing import Any
 
 from jobrunner.cluster.directory import free_ports
 from jobrunner.errors import SpecError, Unavailable
+from jobrunner.host import is_loopback
 from jobrunner.spec.settings import Settings
 from jobrunner.system import process_alive, process_started
 
 _HEAD_S = 120.0  # Startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
+_REPORT_S = 1.0  # Time for the nodes to report their resources.
 _CONNECT_S = 3.0  # Connect timeout for Ray's GCS.
 _HANDSHAKE_S = 10.0  # Timeout for the GCS's first response.
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
@@ -51,7 +54,7 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
         raise Unavailable(f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?")
     _enable_token(address)
     try:
-        ray.init(address=address, namespace=settings.ray.namespace, logging_level=logging.ERROR, log_to_driver=False)
+        _init(address, settings)
     except (ConnectionError, RuntimeError, ValueError) as error:
         if not must:
             return False
@@ -59,20 +62,73 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
     return True
 
 
-@contextmanager
-def client_of_ray() -> Iterator[None]:
-    """Disconnect from Ray on exit, unless the process was already connected.
+def _init(address: str, settings: Settings, **more: Any) -> None:
+    """Call ray.init(), but keep this process's SIGTERM handler."""
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        with redirect_stdout(sys.stderr):
+            import_ray().init(
+                address, namespace=settings.ray.namespace, logging_level=logging.ERROR, log_to_driver=False, **more
+            )
+    finally:
+        if handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, handler)
 
-    Ray's output is redirected to stderr, because stdout is reserved for the command's result.
-    """
+
+@contextmanager
+def connected_to_ray() -> Iterator[None]:
+    """Disconnect from Ray on exit, unless the process was already connected."""
     ray = import_ray()
     before = ray.is_initialized()
-    with redirect_stdout(sys.stderr):
-        try:
-            yield
-        finally:
-            if not before:
-                ray.shutdown()
+    try:
+        yield
+    finally:
+        if not before:
+            ray.shutdown()
+
+
+@contextmanager
+def client_of_ray() -> Iterator[None]:
+    """Like `connected_to_ray`, but redirect Ray's output to stderr, because stdout is for the command's result."""
+    with redirect_stdout(sys.stderr), connected_to_ray():
+        yield
+
+
+def connect_for_job(address: str, settings: Settings, cpus: int) -> tuple[str, bool]:
+    """Connect to Ray at `address`, or else the program's, the local one, or a new one that exits with this process.
+
+    Return its address, and whether it is new. Raises SpecError or Unavailable.
+    """
+    ray = import_ray()
+    if not ray.is_initialized():
+        running = address or _address_here()
+        if not (running and connect(running, settings, must=bool(address))):
+            try:
+                _init("local", settings, num_cpus=cpus, include_dashboard=False)
+            except Exception as error:  # Ray also raises plain Exception.
+                raise Unavailable(f"Ray did not start: {first_line(error)}") from error
+            return ray.get_runtime_context().gcs_address, True
+    elif ray.util.client.ray.is_connected():
+        raise SpecError("ray: found a Ray Client (ray://), allowed: a driver on a node; use `ray job submit`")
+    return ray.get_runtime_context().gcs_address, False
+
+
+def is_connected_elsewhere(address: str) -> bool:
+    """Return whether this process may be connected to a different Ray than the one at `address`."""
+    ray = import_ray()
+    if not address or not ray.is_initialized():
+        return False
+    if ray.util.client.ray.is_connected():
+        return True
+    (host, _, port), (own_host, _, own_port) = (
+        one.rpartition(":") for one in (address, ray.get_runtime_context().gcs_address)
+    )
+    try:
+        hosts = {socket.gethostbyname(one) for one in (host, own_host)}
+    except (OSError, UnicodeError):
+        return host != own_host or port != own_port
+    is_here = all(is_loopback(one) or one == ray.util.get_node_ip_address() for one in hosts)
+    return port != own_port or (len(hosts) > 1 and not is_here)
 
 
 def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) -> tuple[str, int]:
@@ -168,7 +224,20 @@ def _address_here() -> str:
     """Return the address of the local Ray, which may have exited, or "" if none was started."""
     import_ray()
     utils = importlib.import_module("ray._private.utils")
-    return os.environ.get("RAY_ADDRESS", "") or utils.read_ray_address(None) or ""
+    given = os.environ.get("RAY_ADDRESS", "")
+    if given == "auto" or given.startswith(("http://", "https://")):  # The latter is for `ray job`.
+        given = ""
+    return given or utils.read_ray_address(None) or ""
+
+
+def free_cpus() -> list[float]:
+    """Return the unreserved CPUs of each node that accepts new actors."""
+    state: Any = importlib.import_module("ray._private.state")
+    ray = import_ray()
+    if ray.available_resources().get("CPU") != ray.cluster_resources().get("CPU"):
+        time.sleep(_REPORT_S)  # The previous job may have just released them.
+    draining = draining_nodes()
+    return [free.get("CPU", 0) for node, free in state.available_resources_per_node().items() if node not in draining]
 
 
 def draining_nodes() -> dict[str, float]:

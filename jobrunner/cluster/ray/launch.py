@@ -1,4 +1,4 @@
-"""`cluster up --ray`, `cluster down`, `cluster status` and `run --ray` for clusters on Ray.
+"""`cluster up --ray`, `cluster down` and `cluster status` for clusters on Ray.
 
 Rerunning `up` starts whatever is missing. Because Ray may have moved masters to other nodes, each command first queries
 the actors for the masters' addresses and updates the operator's cluster.json.
@@ -9,9 +9,8 @@ import math
 import random
 import secrets
 import shutil
-import tempfile
+import sys
 import uuid
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -29,11 +28,18 @@ from jobrunner.cluster.directory import (
     locked,
     write_private,
 )
-from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.local import wait_accepting
 from jobrunner.cluster.ray.autoscaler import AUTOSCALER, autoscaler_actor
 from jobrunner.cluster.ray.daemon import DaemonStatus, files_to_send, with_certificates_in
-from jobrunner.cluster.ray.head import client_of_ray, connect, draining_nodes, end_head, find_or_start, import_ray
+from jobrunner.cluster.ray.head import (
+    client_of_ray,
+    connect,
+    draining_nodes,
+    end_head,
+    find_or_start,
+    free_cpus,
+    import_ray,
+)
 from jobrunner.cluster.ray.placement import (
     actors_of,
     alive_nodes,
@@ -42,9 +48,11 @@ from jobrunner.cluster.ray.placement import (
     group_name,
     masters_group,
     ray_ref,
+    release_actors,
     results_of,
 )
-from jobrunner.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.cluster.ray.sizing import Size, fit_workers
+from jobrunner.errors import Unavailable
 from jobrunner.host import is_loopback
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
@@ -92,19 +100,39 @@ def ray_up(
             _reconnect(cluster, address)
             _update_masters(cluster, _statuses(cluster))
         else:
-            head_cpus = _cpus(settings, workers=max(workers, settings.ray.workers_max), slots=slots)
+            head_cpus = cpus_needed(settings, workers=max(workers, settings.ray.workers_max), slots=slots)
             address, head_pid = find_or_start(directory, address, settings, head_cpus)
             ref = RayClusterRef(address, settings.ray.namespace, head_pid, process_started(head_pid) if head_pid else 0)
-            cluster = _new_cluster(directory, ref, settings, slots)
+            ref.worker_milli_cpus = size_for(settings, workers=max(1, workers), slots=slots).milli_cpus
+            cluster = new_cluster(directory, ref, settings, slots)
+        return cluster, start_daemons(cluster, workers, is_own_ray=bool(ray_ref(cluster).head_pid))
+
+
+def start_daemons(cluster: ClusterDir, workers: int, *, is_own_ray: bool, needs_all: bool = True) -> list[str]:
+    """Start the daemons that are missing, wait until they accept jobs, and return warnings. Raises Unavailable.
+
+    `is_own_ray` means that Ray was started for this cluster. Without `needs_all`, a single worker is enough.
+    """
+    with contextlib.redirect_stdout(sys.stderr):
         warnings = _place_masters(cluster)
         section = cluster.settings().ray
-        first = min(workers, section.workers_max) if section.workers_max else workers
-        _place_workers(cluster, max(first, section.workers_min))
-        if section.workers_max or not ray_ref(cluster).head_pid:  # A Ray that we started has one permanent node.
+        wanted = max(min(workers, section.workers_max) if section.workers_max else workers, section.workers_min)
+        placed = _place_workers(cluster, wanted, needed=wanted if needs_all else 1)
+        if placed < wanted:
+            warnings.append(f"{wanted - placed} of {wanted} workers will join when Ray has capacity for them")
+        if section.workers_max or not is_own_ray:  # A Ray that we started has one permanent node.
             autoscaler_actor(cluster)
-        for problem in wait_accepting(cluster, workers=max(first, section.workers_min)):
-            raise problem
-    return cluster, warnings
+    for problem in wait_accepting(cluster, workers=placed):
+        raise problem
+    return warnings
+
+
+def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> Size:
+    """Return the size of a new cluster. Values that are None are chosen to fit the free CPUs."""
+    section = settings.ray
+    if section.worker_labels or section.worker_resources or section.worker_memory_bytes:  # Not every node qualifies.
+        workers, slots = workers or 1, slots or 1
+    return fit_workers(free_cpus(), settings.cluster.masters * section.master_milli_cpus, workers=workers, slots=slots)
 
 
 def ray_down(directory: Path, *, remove: bool = False) -> list[str]:
@@ -158,7 +186,7 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
     if address and address != ref.address:
         ref.address, ref.head_pid, ref.head_started = address, 0, 0  # The same nodes have a new head.
     if ref.head_pid and not connect(ref.address, settings, must=False):
-        cpus = _cpus(
+        cpus = cpus_needed(
             settings, workers=max(settings.cluster.workers, settings.ray.workers_max), slots=cluster.file.slots
         )
         ref.address, ref.head_pid = find_or_start(cluster.path, "", settings, cpus)
@@ -168,11 +196,11 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
     cluster.write()
 
 
-def _cpus(settings: Settings, *, workers: int, slots: int) -> int:
+def cpus_needed(settings: Settings, *, workers: int, slots: int) -> int:
     return math.ceil(settings.cluster.masters * settings.ray.master_milli_cpus / 1000 + workers * slots)
 
 
-def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: int) -> ClusterDir:
+def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: int) -> ClusterDir:
     """Create the operator's cluster directory, with no masters yet."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not is_loopback(host_of(settings)) and certificates_of(settings.cluster) is None:
@@ -238,15 +266,17 @@ def _make_first_masters(cluster: ClusterDir, actors: list[Any]) -> None:
     cluster.write()
 
 
-def _place_workers(cluster: ClusterDir, workers: int) -> None:
+def _place_workers(cluster: ClusterDir, workers: int, *, needed: int) -> int:
+    """Start the workers and return how many Ray has placed. Raises Unavailable if that is less than `needed`."""
     actors = [daemon_actor(cluster, "worker", n) for n in range(workers)]
     files = files_to_send(cluster)
     waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
-    if waiting:
+    if workers - len(waiting) < needed:
         raise Unavailable(
             f"Ray has no capacity for {len(waiting)} of {workers} workers with {cluster.file.slots} CPUs each after "
             f"{_start_s(cluster):g} s: use fewer or smaller workers (--workers, --slots) or add nodes, then retry"
         )
+    return workers - len(waiting)
 
 
 def _not_started(calls: list[Any], cluster: ClusterDir) -> list[int]:
@@ -300,9 +330,10 @@ def _stop_actors(cluster: ClusterDir, *, remove: bool) -> list[str]:
     for kind in (AUTOSCALER, "-worker-", "-master-"):
         _wait([actor.stop.remote() for name, actor in actors.items() if kind in name])
     if remove:
-        _wait([actor.remove.remote() for name, actor in actors.items() if not name.endswith(AUTOSCALER)])
+        _wait([actor.remove.remote() for actor in actors.values()])
     for actor in actors.values():
         ray.kill(actor, no_restart=True)
+    release_actors(cluster)
     with contextlib.suppress(ValueError):
         remove_placement_group(get_placement_group(group_name(cluster)))
     return [f"{name} stopped" for name in actors]
@@ -312,72 +343,3 @@ def _wait(calls: list[Any]) -> None:
     """Wait for actor calls to finish, up to a timeout. The caller kills the actors afterwards."""
     if calls:
         import_ray().wait(calls, num_returns=len(calls), timeout=_STOP_S)
-
-
-# --- a cluster for one job: `run --ray` ------------------------------------------------------------------------------
-
-
-class RayJobCluster(JobCluster):
-    """A running cluster on Ray."""
-
-    def __init__(self, cluster: ClusterDir, log: Callable[[str], None]) -> None:
-        super().__init__(cluster)
-        self._log = log
-
-    def on_crash_loop(self, callback: Callable[[str], None]) -> None:
-        """Never invoke `callback`: Ray may move a worker that fails to start to another node."""
-
-    def stop(self) -> None:
-        """Stop the cluster, and delete its local and remote files unless `keep` was called. Idempotent.
-
-        On failure, print a warning with the command that stops the remaining daemons.
-        """
-        if not self._stopped:
-            self._stopped = True
-            _end(self.directory, self._log, remove=not self._kept)
-
-
-class RayLauncher:
-    """A launcher for job clusters on Ray."""
-
-    def __init__(self, address: str, log: Callable[[str], None]) -> None:
-        """Use Ray at `address` (host:port), or the local or a new Ray if it is empty. `log` receives warnings."""
-        self._address, self._log = address, log
-
-    def start(self, settings: Settings, *, masters: int, workers: int, slots: int) -> RayJobCluster:
-        """Start the cluster and return once it accepts jobs.
-
-        Raises SpecError or Unavailable, leaving nothing running.
-        """
-        settings = msgspec.structs.replace(
-            settings, cluster=msgspec.structs.replace(settings.cluster, masters=masters, workers=workers)
-        )
-        directory = Path(tempfile.mkdtemp(prefix="jobrunner-ray-"))
-        try:
-            cluster, warnings = ray_up(directory, self._address, settings, workers=workers, slots=slots)
-        except JobrunnerError as error:
-            written = any(path.name != "lock" for path in directory.iterdir())
-            _end(directory, self._log, remove=isinstance(error, SpecError) or not written)
-            if directory.exists():
-                error.add_note(f"the files written so far are kept in {directory}")
-            raise
-        except BaseException:
-            _end(directory, self._log, remove=True)
-            raise
-        for line in warnings:
-            self._log(f"warning: {line}")
-        return RayJobCluster(cluster, self._log)
-
-    def discard(self) -> None:
-        """Do nothing, because nothing was started."""
-
-
-def _end(directory: Path, log: Callable[[str], None], *, remove: bool) -> None:
-    try:
-        if (directory / CLUSTER_FILE).exists():
-            ray_down(directory, remove=remove)
-    except JobrunnerError as error:
-        log(f"warning: {error}; `jobrunner cluster down --dir {directory}` stops what is left")
-        return
-    if remove:
-        shutil.rmtree(directory, ignore_errors=True)

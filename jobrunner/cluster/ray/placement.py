@@ -21,6 +21,7 @@ _CHECK_S = 1.0  # Interval for checking for lost nodes while a placement group i
 _DROP_S = 20.0  # Time for the actors of a removed placement group to exit.
 _POLL_S = 0.05
 NODE_LABEL = "ray.io/node-id"
+_handles: dict[str, list[Any]] = {}  # By cluster id.
 
 
 def ray_ref(cluster: ClusterDir) -> RayClusterRef:
@@ -70,10 +71,29 @@ def master_names(cluster: ClusterDir) -> list[str]:
     return [actor_name(cluster.cluster_id, "master", n) for n in range(cluster.settings().cluster.masters)]
 
 
+def _worker_cpus(cluster: ClusterDir) -> float:
+    return ray_ref(cluster).worker_milli_cpus / 1000 or cluster.file.slots
+
+
+def _lifetime(cluster: ClusterDir) -> str | None:
+    return "detached" if ray_ref(cluster).is_detached else None
+
+
+def keep_actor(cluster: ClusterDir, actor: Any) -> Any:
+    """Return an actor's handle, and keep it until `release_actors`: Ray ends an attached actor with its handle."""
+    if not ray_ref(cluster).is_detached:
+        _handles.setdefault(cluster.cluster_id, []).append(actor)
+    return actor
+
+
+def release_actors(cluster: ClusterDir) -> None:
+    _handles.pop(cluster.cluster_id, None)
+
+
 def worker_bundle(cluster: ClusterDir) -> dict[str, float]:
     """Return the resources that one worker reserves."""
     section = cluster.settings().ray
-    bundle: dict[str, float] = {"CPU": cluster.file.slots}
+    bundle: dict[str, float] = {"CPU": _worker_cpus(cluster)}
     if section.worker_memory_bytes:
         bundle["memory"] = section.worker_memory_bytes
     return bundle | (_json_of(section, "worker_resources") or {})
@@ -84,7 +104,7 @@ def common_options(cluster: ClusterDir, name: str) -> dict[str, Any]:
     return {
         "name": name,
         "namespace": ray_ref(cluster).namespace,
-        "lifetime": "detached",
+        "lifetime": _lifetime(cluster),
         "get_if_exists": True,
         "max_restarts": -1,
         "max_concurrency": 8,
@@ -98,7 +118,7 @@ def _options(cluster: ClusterDir, role: str) -> dict[str, Any]:
         return {"num_cpus": section.master_milli_cpus / 1000, "memory": section.master_memory_bytes or None}
     resources = _json_of(section, "worker_resources") or {}
     options: dict[str, Any] = {
-        "num_cpus": cluster.file.slots,
+        "num_cpus": _worker_cpus(cluster),
         "memory": section.worker_memory_bytes or None,
         "resources": {name: count for name, count in resources.items() if name != "GPU"} or None,
         "num_gpus": resources.get("GPU"),
@@ -122,7 +142,7 @@ def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: Any) -> An
         made = ray.remote(DaemonActor).options(**options)
     except (TypeError, ValueError) as error:
         raise SpecError(f"[ray]: this version of Ray rejects these settings: {first_line(error)}") from None
-    return made.remote(msgspec.msgpack.encode(spec))
+    return keep_actor(cluster, made.remote(msgspec.msgpack.encode(spec)))
 
 
 def actors_of(cluster: ClusterDir) -> dict[str, Any]:
@@ -242,13 +262,13 @@ def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]])
     bundle = {"CPU": section.master_milli_cpus / 1000}
     if section.master_memory_bytes:
         bundle["memory"] = section.master_memory_bytes
-    more = {"bundle_label_selector": selectors} if selectors else {}
+    more = {"lifetime": _lifetime(cluster), **({"bundle_label_selector": selectors} if selectors else {})}
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     deadline = time.monotonic() + timeout_s
     while (left_s := deadline - time.monotonic()) > 0:
         strict = len(alive_nodes()) >= count and not selectors
         strategy = "STRICT_SPREAD" if strict else "SPREAD"
-        group = placement_group([bundle] * count, strategy, name=group_name(cluster), lifetime="detached", **more)
+        group = placement_group([bundle] * count, strategy, name=group_name(cluster), **more)
         while (left_s := deadline - time.monotonic()) > 0 and not (strict and len(alive_nodes()) < count):
             if group.wait(min(left_s, _CHECK_S)):
                 return group

@@ -1,8 +1,11 @@
 """Results as users first see them: printed by `run`, or read by other tools from independently written parts."""
 
+import json
 import os
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from decimal import Decimal
 from pathlib import Path
 
@@ -56,3 +59,29 @@ def test_table_parts_share_one_schema(tmp_path: Path) -> None:
 
 def first(key: int, values: object) -> list[tuple[int, object]]:
     return [(key, next(iter(values)))]  # type: ignore[call-overload]
+
+
+def test_run_prints_link_that_signs_in_once_and_read_only(tmp_path: Path) -> None:
+    (tmp_path / "in.txt").write_text("a\n")
+    (tmp_path / "waits.py").write_text(
+        "import time\nfrom jobrunner import Job\njob = Job(map=lambda line: time.sleep(600))\n"
+    )
+    command = [sys.executable, "-m", "jobrunner", "run", "waits.py", "in.txt"]
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as run:
+        assert run.stderr is not None
+        try:
+            link, submitted = run.stderr.readline(), run.stderr.readline()
+            address, _, ticket = link.removeprefix("web UI: ").strip().partition("/#t=")
+            login = urllib.request.Request(
+                f"{address}/login", json.dumps({"ticket": ticket}).encode(), {"Content-Type": "application/json"}
+            )
+            with pytest.raises(urllib.error.HTTPError, match="401"):
+                opener.open(f"{address}/api/v1/jobs")
+            assert json.load(opener.open(login))["role"] == "view"
+            assert submitted.split()[1] in opener.open(f"{address}/api/v1/jobs").read().decode()
+            with pytest.raises(urllib.error.HTTPError, match=r"40[13]"):
+                opener.open(login)
+        finally:
+            run.terminate()
+            run.communicate()

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from jobrunner import Job
 from jobrunner.cli.present import ray_lines, ray_object
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, ClusterFile, Daemon
@@ -26,6 +27,7 @@ from jobrunner.cluster.ray.daemon import (
 from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import Actor, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.placement import assign_bundles, check_section
+from jobrunner.cluster.ray.sizing import Size, fit_workers
 from jobrunner.errors import SpecError
 from jobrunner.ids import StageName, job_id_from_number
 from jobrunner.protocol.client import JobState, JobStatus, StageStatus
@@ -242,3 +244,27 @@ def test_status_reports_problems() -> None:
     assert ray_object(ray)["draining_nodes"] == {"node": 30.4, "other": None}
     assert ray_object(ray)["quorum_survives_node_loss"] is False
     assert "is unreachable" in ray_lines(RayStatus("h:1", "jobrunner", False))[0]
+
+
+@pytest.mark.parametrize(
+    ("free", "workers", "slots", "size"),
+    [
+        ([2], None, None, Size(1, 2, 1700)),
+        ([2], 2, 1, Size(2, 1, 700)),  # The defaults of `cluster up`.
+        ([8], 2, 1, Size(2, 1, 1000)),
+        ([0, 8, 8, 16], None, None, Size(4, 8, 7700)),
+        ([1, 64], None, None, Size(1, 64, 63_700)),
+        ([8], 3, None, Size(3, 2, 2000)),
+        ([7.5], None, 2, Size(3, 2, 2000)),
+        ([0.5], None, None, Size(1, 1, 1000)),
+        ([], None, None, Size(1, 1, 1000)),
+    ],
+)
+def test_workers_fit_free_cpus(free: list[float], workers: int | None, slots: int | None, size: Size) -> None:
+    assert fit_workers(free, 300, workers=workers, slots=slots) == size
+
+
+@pytest.mark.parametrize("options", [{"ray": "head"}, {"ray": "ray://h:1"}, {"ray": 1}, {"ray": True, "cluster": "a"}])
+def test_invalid_ray_option_is_refused(options: dict[str, object]) -> None:
+    with pytest.raises(SpecError, match=r"^ray: "):
+        Job(map=str.split).run(input="in", output="out", **options)  # type: ignore[arg-type]

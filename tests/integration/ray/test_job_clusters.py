@@ -1,0 +1,158 @@
+"""Clusters for one job, started from a Ray program or under `ray job submit`."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from jobrunner import open_output
+from jobrunner.cluster.directory import free_ports
+from jobrunner.testing.local import wait_until
+from tests.integration.ray.nodes import COMMAND_S, Nodes, command, gone
+
+DRIVER = Path(__file__).with_name("driver.py")
+EXPECTED = [("seen", "shipped hello")]
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a directory with the input, of which the last task waits for the file `go`, and a working directory."""
+    for name in ("in", "work"):
+        (tmp_path / name).mkdir()
+    for number, gate in enumerate((" ", " ", "go")):
+        (tmp_path / "in" / str(number)).write_text(f"{gate}\n")
+    (tmp_path / "work/shipped.txt").write_text("shipped")
+    shutil.copy(DRIVER, tmp_path / "work")
+    monkeypatch.setenv("PYTHONPATH", str(DRIVER.parents[3]))
+    return tmp_path
+
+
+def driver(home: Path, **options: object) -> list[str]:
+    return [sys.executable, "driver.py", str(home), json.dumps(options)]
+
+
+def waiting_task(home: Path, has_failed: Callable[[], bool]) -> list[int]:
+    """Wait until the last map task has started, and return its pid."""
+    wait_until(lambda: list(home.glob("started/2-*")) or has_failed(), timeout_s=COMMAND_S, what="the last map task")
+    assert not has_failed()
+    return [int(path.name[2:]) for path in home.glob("started/2-*")]
+
+
+def processes_of(home: Path) -> list[int]:
+    """Return the pids of the daemons of the job's cluster."""
+    found = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True).stdout
+    return [int(line.split()[0]) for line in found.splitlines() if f"{home}/nodes/" in line]
+
+
+def wait_until_clean(home: Path, pids: list[int]) -> None:
+    wait_until(gone(pids), what="the end of the daemons")
+    wait_until(lambda: not [*home.glob("nodes/*/*"), *home.glob(".out*")], timeout_s=90, what="the cleanup")
+    assert not processes_of(home) and not (home / "out").exists()
+
+
+@pytest.mark.timeout(600)
+def test_cluster_ends_with_its_driver_and_tasks_get_its_runtime_env(nodes: Nodes, home: Path) -> None:
+    init = {"address": nodes.address, "runtime_env": {"working_dir": ".", "env_vars": {"GREETING": "hello"}}}
+    words = driver(home, init=init, masters=1, workers=1, slots=1)
+    with subprocess.Popen(words, cwd=home / "work") as killed:
+        try:
+            pids = waiting_task(home, lambda: killed.poll() is not None) + processes_of(home)
+            assert len(pids) >= 3 and list(home.glob(".out*"))
+        finally:
+            killed.kill()
+    wait_until_clean(home, pids)
+    assert next(home.glob("started/0-*")).read_text() == "shipped hello"
+
+
+class SmallRay:
+    """A Ray with two CPUs and a job server, which needs packages that the other tests should not have to import."""
+
+    def __init__(self, root: Path) -> None:
+        install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", sys.executable, "--target"]
+        subprocess.run([*install, str(root / "packages"), f"ray[default]=={version('ray')}"], check=True)
+        port, dashboard, agent = free_ports("127.0.0.1", 3)
+        self.address = f"127.0.0.1:{port}"
+        self.env = os.environ | {
+            "PYTHONPATH": f"{DRIVER.parents[3]}:{root / 'packages'}",
+            "TMPDIR": str(root),
+            "RAY_API_SERVER_ADDRESS": f"http://127.0.0.1:{dashboard}",
+        }
+        self._command = [sys.executable, "-m", "ray.scripts.scripts"]
+        ports = [f"--port={port}", f"--dashboard-port={dashboard}", f"--dashboard-agent-listen-port={agent}"]
+        sizes = ["--num-cpus=2", f"--object-store-memory={80 << 20}"]
+        start = [*self._command, "start", "--head", "--block", "--disable-usage-stats", *ports, *sizes]
+        self.head = subprocess.Popen(start, env=self.env, start_new_session=True)
+        self._started = root / "ray/ray_current_cluster"
+
+    def wait(self) -> None:
+        wait_until(
+            lambda: self._started.exists() or self.head.poll() is not None, timeout_s=COMMAND_S, what="the start of Ray"
+        )
+
+    def job(self, *words: str, status: int = 0) -> str:
+        found = subprocess.run(
+            [*self._command, "job", *words], env=self.env, text=True, timeout=COMMAND_S, check=False,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+        assert found.returncode == status, found.stdout
+        return found.stdout
+
+    def submit(self, home: Path, *words: str, status: int = 0, **options: object) -> str:
+        env = ["--working-dir", str(home / "work"), "--runtime-env-json", '{"env_vars": {"GREETING": "hello"}}']
+        return self.job("submit", *env, *words, "--", *driver(home, **options), status=status)
+
+
+@pytest.fixture(scope="module")
+def small() -> Iterator[SmallRay]:
+    pytest.importorskip("ray")
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="jr-", ignore_cleanup_errors=True) as root:  # Holds sockets.
+        ray = SmallRay(Path(root))
+        try:
+            ray.wait()
+            yield ray
+        finally:
+            ray.head.terminate()
+            ray.head.wait(COMMAND_S)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_submitted_job_fits_two_cpus_and_ends_when_stopped(small: SmallRay, home: Path) -> None:
+    assert "Ray's temporary copy" in small.submit(home, output="relative", status=1)
+    (home / "exited").unlink()
+    small.submit(home, "--submission-id", "stopped", "--no-wait")
+    pids = waiting_task(home, (home / "exited").exists) + processes_of(home)
+    small.job("stop", "stopped")
+    wait_until_clean(home, pids)
+    (home / "go").touch()
+    small.submit(home)
+    assert sorted(open_output(home / "out")) == EXPECTED
+    assert len(list((home / "out").glob("part-*"))) == 2, "one reduce task for each CPU"
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_long_running_cluster_fits_two_cpus(small: SmallRay, home: Path) -> None:
+    where, env = ["--dir", str(home / "cluster")], {name: small.env[name] for name in ("PYTHONPATH", "TMPDIR")}
+    try:
+        command("cluster", "up", "--ray", small.address, "--set", f"ray.directory={home}/nodes", *where, env=env)
+    finally:
+        command("cluster", "down", *where, env=env)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_program_with_its_own_ray_can_name_another(small: SmallRay, home: Path) -> None:
+    init = {"address": "local", "num_cpus": 1, "include_dashboard": False, "object_store_memory": 80 << 20}
+    (home / "go").touch()
+    words = driver(home, init=init, ray=small.address, masters=1)
+    subprocess.run(words, cwd=home / "work", env=small.env, timeout=COMMAND_S, check=True)
+    assert len(list((home / "out").glob("part-*"))) == 2, "the program's own Ray has only one CPU"
+    assert not processes_of(home) and not list(home.glob("nodes/*/*"))
