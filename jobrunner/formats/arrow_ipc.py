@@ -28,7 +28,7 @@ _FILE_MAGIC, _STREAM_MAGIC = b"ARROW1", b"\xff\xff\xff\xff"
 _END_OF_STREAM = _STREAM_MAGIC + bytes(4)
 
 
-class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True):
+class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=True):
     """Arrow IPC files, also known as Feather. On input, they are split at record batches, and streams are read too.
 
     `columns` and `nanoseconds` are for input, and `schema` and `partition_by` for output, as in `Parquet`.

@@ -1,4 +1,4 @@
-"""Avro object container files.
+"""Avro object container files: dicts on input, and rows or the fields `key` and `value` on output.
 
     header        schema, codec, a sync marker of 16 bytes
     blocks        number of records, size, compressed records, the sync marker
@@ -18,23 +18,26 @@ from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
 from typing import Any, BinaryIO, Literal
 
-import msgspec
-
 from jobrunner.checksum import crc32
-from jobrunner.errors import BadInput
+from jobrunner.errors import BadInput, SpecError
 from jobrunner.extras import Extra
+from jobrunner.formats.avro_writer import AvroTableWriter, avro_schema
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.columnar import ColumnFormat
 from jobrunner.formats.encoding import HEAD_BYTES, require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
-from jobrunner.formats.lazy import compression
+from jobrunner.formats.lazy import compression, pa, value_types
 from jobrunner.formats.markers import find_marker
+from jobrunner.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter, StoredPart, refuse_input_options
+from jobrunner.formats.tables import TableFormat, TableRowWriter, TableWriter
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.urls import shown_url
 
 MAGIC = b"Obj\x01"
+_EXTRA = Extra("avro", ("fastavro",))
 _MARKER_BYTES = 16
+_INTEGERS = {"uint": int, "bigint": int}  # The column types that are stored as decimals.
 _STREAM_CODECS = {"bzip2": "bz2", "xz": "xz", "zstandard": "zstd"}
 _CODECS = ("null", "deflate", "snappy", *_STREAM_CODECS)
 _CORRUPT = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
@@ -44,26 +47,70 @@ _CONVERTED = "jobrunner"  # A logical type whose schema holds the function that 
 Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and logical type. None keeps the value.
 
 
-class Avro(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
+class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     """Avro files, which are split at blocks. Needs the extra `avro`.
 
     columns:     The fields to read. By default, all.
     nanoseconds: A timestamp that is more precise than Python's microseconds is a bad record, unless this is "drop".
+
+    Those options are for input. Output has `schema`, which is a `pyarrow.Schema`, and `partition_by`, as in `Parquet`.
     """
 
     columns: tuple[str, ...] = ()
     nanoseconds: Literal["fail", "drop"] = "fail"
 
+    extension = ".avro"
     head_bytes = HEAD_BYTES
     description = "Avro files"
     preload = ("fastavro",)
-    required_extra = Extra("avro", ("fastavro",))
+    required_extra = _EXTRA
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, MAGIC, what="an Avro file")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return AvroReader(stream, byte_range, self)
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return AvroWriter(stream, schema)
+
+    def reader(self) -> Avro:
+        return Avro()
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        pairs = ((record["key"], record["value"]) for record in self._stored_records(part))
+        return map(value_types.restorer(["tuple", *part.types], _INTEGERS) or tuple, pairs)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return TableRowWriter(AvroTableWriter(stream, schema))
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+        return map(value_types.restorer(types, _INTEGERS) or dict, self._stored_records(part))
+
+    def _stored_records(self, part: StoredPart) -> Iterator[Any]:
+        _EXTRA.require("the format Avro")
+        return OutputFormat.read_back(self, part)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "schema")
+        if isinstance(self.schema, dict | None):  # A serialized schema has been checked, and decoding it needs pyarrow.
+            return
+        try:
+            avro_schema([field for field in self.schema if field.name not in self.partition_by])
+        except BadOutput as error:
+            raise SpecError(f"output_format: {error}") from None
+
+    def row_reading_hint(self, parts: str) -> str:
+        return "" if self.partition_by else self.reading_hint(parts)
+
+    def reading_hint(self, parts: str) -> str:
+        return f"spark.read.format('avro').load('{parts}')"
+
+
+class AvroWriter(TableWriter):
+    def _new_writer(self, schema: pa.Schema) -> Any:
+        return AvroTableWriter(self._file, schema)
 
 
 class AvroReader(RecordReader):
@@ -136,13 +183,13 @@ class _Decoder:
         import fastavro
 
         for kind in ("int", "long", "fixed"):
-            fastavro.read.LOGICAL_READERS[f"{kind}-{_CONVERTED}"] = lambda value, schema, _: schema[_CONVERTED](value)
+            fastavro.read.LOGICAL_READERS[f"{kind}-{_CONVERTED}"] = _convert
         self._url, self._context = byte_range.file.url, byte_range.context
         self._schema = json.loads(metadata["avro.schema"])
         fields = self._schema.get("fields", []) if isinstance(self._schema, dict) else []
         self._columns = options.select(byte_range.file, [field["name"] for field in fields])
         converters = _converters(metadata, options)
-        schema = _rewritten(self._schema, converters)
+        schema: Any = _rewritten(self._schema, converters)
         for number, field in enumerate(fields):
             if self._columns is not None and field["name"] not in self._columns:  # Its values must not fail the job.
                 schema["fields"][number]["type"] = _rewritten(field["type"], None, named=converters)
@@ -189,6 +236,10 @@ class _Decoder:
         from fastavro import parse_schema
 
         return parse_schema(_rewritten(self._schema, None))
+
+
+def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
+    return writer_schema[_CONVERTED](value)
 
 
 def _rewritten(schema: Any, converters: Converters | None, *, named: Converters | None = None) -> Any:

@@ -1,4 +1,4 @@
-"""The search for the marker at which a byte range of a binary file starts."""
+"""Sync markers, at which the byte ranges of a binary file start."""
 
 from typing import BinaryIO
 
@@ -15,3 +15,14 @@ def find_marker(file: BinaryIO, marker: bytes, *, start: int, end: int) -> int |
         if not data:
             break
     return None
+
+
+def sync_marker(first_block: bytes) -> bytes:
+    """Return 16 bytes for a new file, given its first records in any encoding.
+
+    A random marker would make the output of a job differ between runs. A constant one would be a false boundary in a
+    file that stores another such file.
+    """
+    import hashlib  # Slow, and submitters do not need it here.
+
+    return hashlib.sha256(first_block).digest()[:16]

@@ -43,7 +43,7 @@ BUILT_IN = {
     "files": "jobrunner.formats.whole_files:Files",
 }
 ENTRY_POINT_GROUP = "jobrunner.formats"
-ROW_FORMATS = 'output_format="parquet", "csv", "jsonl" or "arrow"'
+ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 
 _NAMES = {path: name for name, path in BUILT_IN.items()}
 _UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
@@ -176,6 +176,9 @@ def describe_format(format: Any) -> dict[str, Any]:
         for name in ("schema", "partition_by"):  # Older versions can read an output that does not use them.
             if not options.get(name):
                 options.pop(name, None)
+        if format.__struct_config__.omit_defaults:  # Likewise, for the formats that used to have no options.
+            defaults = msgspec.structs.asdict(type(format)())
+            options = {name: value for name, value in options.items() if value != defaults[name]}
         return {"type": _NAMES[_path_of(format)], **options}
     return {"type": _UNNAMED + _path_of(format)}
 

@@ -1,22 +1,23 @@
-"""Hadoop SequenceFiles, read as (key, value) pairs.
+"""Hadoop SequenceFiles of (key, value) pairs.
 
     header        key and value classes, codec, a sync marker of 16 random bytes
     segments      records, or one compressed block of records, separated by ff ff ff ff and the sync marker
 
 A segment belongs to the byte range in which it starts, so several map tasks can read one large file. Based on Hadoop's
-SequenceFile.Reader, format version 6.
+SequenceFile, format version 6.
 """
 
 from __future__ import annotations
 
 import io
 import struct
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO
 
 import msgspec
 
-from jobrunner.errors import BadInput
+from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import (
     ByteRange,
@@ -24,7 +25,9 @@ from jobrunner.formats.inputs import (
     SeekingFormat,
 )
 from jobrunner.formats.lazy import arrow, compression, pa
-from jobrunner.formats.markers import find_marker
+from jobrunner.formats.markers import find_marker, sync_marker
+from jobrunner.formats.outputs import BadOutput, OutputFormat, RecordWriter
+from jobrunner.formats.tables import TableWriter
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.urls import shown_url
@@ -34,17 +37,37 @@ _INT = struct.Struct(">i")
 _ESCAPE = b"\xff\xff\xff\xff"
 _MARK_BYTES = 16
 _RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
+_BLOCK_BYTES = 1 << 20  # Of the records in a block that is written, as in Hadoop.
 _CODECS = {
     "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
     "SnappyCodec": "snappy", "Lz4Codec": "lz4_hadoop", "ZStandardCodec": "zstd",
 }  # fmt: skip
 
 
-class SequenceFile(msgspec.Struct, SeekingFormat, frozen=True):
-    """Input only: pairs of Hadoop's Text, numbers, BytesWritable and NullWritable."""
+class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_only=True, omit_defaults=True):
+    """Pairs of Hadoop's Text, numbers, BytesWritable and NullWritable. Output is compressed in blocks, with zlib.
 
+    key_class, value_class: For output, the name of a Writable, such as "IntWritable". By default, the values decide:
+                            Text, BytesWritable, LongWritable, DoubleWritable, BooleanWritable or NullWritable.
+    """
+
+    key_class: str = ""
+    value_class: str = ""
+
+    extension = ".seq"
     head_bytes = 4_096  # Enough for the header, including its class names.
     description = "SequenceFiles"
+
+    def __post_init__(self) -> None:
+        for option, name in (("key_class", self.key_class), ("value_class", self.value_class)):
+            if name not in ("", *_ENCODERS):
+                raise SpecError(f"SequenceFile: found {option} {name!r}, allowed: {', '.join(_ENCODERS)}")
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return SequenceWriter(stream, schema, self)
+
+    def reading_hint(self, parts: str) -> str:
+        return f"spark.sparkContext.sequenceFile('{parts}')"
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return SequenceReader(stream, byte_range)
@@ -278,4 +301,103 @@ WRITABLES: dict[str, Callable[[bytes], Any]] = {
     "DoubleWritable": _fixed(">d"),
     "BooleanWritable": _fixed(">?"),
     "NullWritable": lambda data: None,
+}
+
+
+# --- writing ---------------------------------------------------------------------------------------------------------
+
+
+class SequenceWriter(TableWriter):
+    """A writer whose classes follow the column types that all parts share, since Hadoop's readers expect one pair."""
+
+    def __init__(self, stream: BinaryIO, schema: str, options: SequenceFile) -> None:
+        super().__init__(stream, schema)
+        self._options = options
+
+    def _new_writer(self, schema: pa.Schema) -> Any:
+        wanted = (self._options.key_class, self._options.value_class)
+        return _BlockWriter(self._file, list(map(_class_of, schema, wanted)))
+
+
+def _class_of(column: pa.Field, wanted: str) -> str:
+    """Return the name of the Writable for the keys or values. `wanted` is the user's choice. Raises BadOutput."""
+    kind = str(column.type)
+    fitting = [name for name, (kinds, _) in _ENCODERS.items() if kind in kinds]
+    if wanted and (wanted in fitting or kind == "null"):  # A part without pairs has no types.
+        return wanted
+    if wanted or not fitting:
+        fix = f"allowed: {', '.join(fitting)}" if fitting else "convert it to text or bytes, or write Avro or Parquet"
+        subject = f"{wanted} cannot" if wanted else "no Writable can"
+        raise BadOutput(f"SequenceFile: {subject} hold a {column.name} of type {kind}; {fix}")
+    return fitting[0]
+
+
+class _BlockWriter:
+    """A writer of tables with a key and a value column. Methods raise BadOutput."""
+
+    def __init__(self, file: BinaryIO, classes: list[str]) -> None:
+        self._file, self._classes = file, classes
+        self._mark = b""  # Set once the header is written.
+
+    def write_table(self, table: pa.Table) -> None:
+        rows = max(1, len(table) * _BLOCK_BYTES // max(1, table.nbytes))
+        for start in range(0, len(table), rows):
+            keys, values = map(_encode, table.slice(start, rows).columns, self._classes, table.column_names)
+            buffers = [
+                zlib.compress(b"".join(pieces))
+                for encoded in (keys, values)
+                for pieces in (map(_vint, map(len, encoded)), encoded)
+            ]
+            block = _vint(len(keys)) + b"".join(_vint(len(data)) + data for data in buffers)
+            self._write_header(block)
+            self._file.write(_ESCAPE + self._mark + block)
+
+    def close(self) -> None:
+        self._write_header(b"")
+
+    def _write_header(self, first_block: bytes) -> None:
+        if not self._mark:
+            self._mark = sync_marker(first_block)
+            key, value, codec = (
+                _encode_text(f"org.apache.hadoop.io.{name}") for name in (*self._classes, "compress.DefaultCodec")
+            )
+            self._file.write(MAGIC + key + value + bytes([True, True]) + codec + _INT.pack(0) + self._mark)
+
+
+def _encode(column: Any, name: str, what: str) -> list[bytes]:
+    """Serialize a column as the Writable `name`. `what` is "key" or "value". Raises BadOutput."""
+    if column.null_count and name != "NullWritable":
+        raise BadOutput(f"SequenceFile: a {what} is None, which a {name} cannot hold; yield a {what} in every pair")
+    try:
+        return list(map(_ENCODERS[name][1], column.to_pylist()))
+    except (struct.error, OverflowError) as error:
+        raise BadOutput(f"SequenceFile: a {what} does not fit the class {name}: {error}") from error
+
+
+def _vint(number: int) -> bytes:
+    """Encode a Hadoop variable-length integer."""
+    if -112 <= number <= 127:
+        return bytes([number & 0xFF])
+    magnitude = ~number if number < 0 else number
+    size = (magnitude.bit_length() + 7) // 8
+    return bytes([((-120 if number < 0 else -112) - size) & 0xFF]) + magnitude.to_bytes(size, "big")
+
+
+def _encode_text(text: str) -> bytes:
+    data = text.encode()
+    return _vint(len(data)) + data
+
+
+# The Arrow types that each class can hold, and its encoder. The first class for a type is its default.
+_ENCODERS: dict[str, tuple[tuple[str, ...], Callable[[Any], bytes]]] = {
+    "Text": (("string",), _encode_text),
+    "BytesWritable": (("binary",), lambda data: _INT.pack(len(data)) + data),
+    "LongWritable": (("int64",), struct.Struct(">q").pack),
+    "IntWritable": (("int64",), _INT.pack),
+    "ShortWritable": (("int64",), struct.Struct(">h").pack),
+    "VLongWritable": (("int64",), _vint),
+    "DoubleWritable": (("double",), struct.Struct(">d").pack),
+    "FloatWritable": (("double",), struct.Struct(">f").pack),
+    "BooleanWritable": (("bool",), struct.Struct(">?").pack),
+    "NullWritable": (("null",), lambda _: b""),
 }

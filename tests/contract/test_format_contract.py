@@ -29,6 +29,8 @@ OUTPUTS: dict[str, list[dict[str, Any]]] = {
     "jsonl": [{"pairs": COUNTS}, {"pairs": NESTED}],
     "parquet": [{"pairs": COUNTS}, {"pairs": NESTED}],
     "arrow": [{"pairs": COUNTS}, {"pairs": NESTED}],
+    "avro": [{"pairs": COUNTS}, {"pairs": NESTED}],
+    "sequence": [{"pairs": COUNTS}, {"pairs": [(b"", None), (b"\xff" * 200, None)]}],
     "lines": [
         {"pairs": [("a", "b"), ("c", "")], "expected": ["ab", "c"], "reader": Text(), "detects_truncation": False}
     ],
@@ -38,8 +40,8 @@ SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-Snappy
 
 
 def test_every_built_in_format_is_checked() -> None:
-    """test_avro.py, test_orc.py and test_warc.py check their formats, on the files of other programs."""
-    assert {*OUTPUTS, "sequence", "files", "avro", "orc", "warc"} == set(BUILT_IN)
+    """test_orc.py and test_warc.py check their formats, on the files of other programs."""
+    assert {*OUTPUTS, "files", "orc", "warc"} == set(BUILT_IN)
 
 
 def test_files_as_records(tmp_path: Path) -> None:
@@ -58,7 +60,7 @@ ROWS = [
 ]
 
 
-@pytest.mark.parametrize("name", ["parquet", "arrow", "csv", "jsonl"])
+@pytest.mark.parametrize("name", ["parquet", "arrow", "avro", "csv", "jsonl"])
 def test_built_in_row_format(name: str) -> None:
     rows = [ROWS[0] | {"word": 'a,"b"'}, ROWS[1]] if name == "csv" else ROWS  # Only multiline=True splits such files.
     check_row_format(name, rows, detects_truncation=name != "csv")

@@ -1,14 +1,19 @@
-"""Jobs on Avro, ORC and WARC files, and what happens where the extra is missing."""
+"""Jobs that read Avro, ORC and WARC or write Avro and SequenceFiles, and what happens where the extra is missing."""
 
+import io
 import os
 import subprocess
 import sys
+from datetime import date
 from pathlib import Path
 
+import fastavro
 import pyarrow as pa
 import pytest
 
 import jobrunner as jr
+from jobrunner.commit.reader import verify_output
+from jobrunner.formats.sequence import read_header
 
 DATA = Path(__file__).parents[2] / "data"
 
@@ -31,6 +36,40 @@ def test_job_reads_all_formats_in_small_splits(tmp_path: Path) -> None:
         "avro": 5 * sum(range(20)),
         "warc": 9 * 200,
     }
+
+
+def test_sequence_file_output_is_input_of_avro_job(tmp_path: Path) -> None:
+    """Most of the parts are empty, and must still have the classes or the schema of the others."""
+    (tmp_path / "in").write_text("a b a\n")
+    counts = jr.SequenceFile(value_class="IntWritable")
+    jr.Job(map=str.split, reduce=jr.Count(), output_format=counts).run(
+        input=tmp_path / "in", output=tmp_path / "seq", reducers=4
+    )
+    job = jr.Job(map=lambda pair: [pair], reduce=jr.Sum(), input_format="sequence", output_format="avro")
+    job.run(input=tmp_path / "seq", output=tmp_path / "avro", reducers=4)
+    for name in ("seq", "avro"):
+        assert sorted(jr.open_output(tmp_path / name)) == [("a", 2), ("b", 1)]
+        assert verify_output(str(tmp_path / name)).ok
+    headers = [read_header(io.BytesIO(path.read_bytes())) for path in tmp_path.glob("seq/*.seq")]
+    assert [(header.key, header.value) for header in headers] == [("Text", "IntWritable")] * 4
+    readers = [fastavro.reader(io.BytesIO(path.read_bytes())) for path in tmp_path.glob("avro/*.avro")]
+    assert len(readers) == 4 and len({reader.metadata["avro.schema"] for reader in readers}) == 1
+
+
+def test_partitioned_avro_has_one_schema_and_is_read_back(tmp_path: Path) -> None:
+    rows = [{"day": date(2026, 1, 1 + number % 2), "n": number} for number in range(4)]
+    rows[-1] |= {"n": 0.5, "late": [2**64]}
+    job = jr.Job(map=lambda row: [row], output_format=jr.Avro(partition_by=["day"]))
+    job.run(items=rows, output=tmp_path / "out", mappers=4)
+    assert sorted(jr.open_output(tmp_path / "out"), key=lambda row: (row["n"] == 0.5, row["n"])) == [
+        {"late": None} | row for row in rows
+    ]
+    assert verify_output(str(tmp_path / "out")).ok
+    readers = [fastavro.reader(io.BytesIO(path.read_bytes())) for path in tmp_path.glob("out/day=*/*.avro")]
+    assert len(readers) == 4 and len({reader.metadata["avro.schema"] for reader in readers}) == 1
+    job = jr.Job(map=lambda row: [(row["day"], row["n"])], reduce=jr.Sum(), input_format="avro")
+    job.run(input=tmp_path / "out", output=tmp_path / "sums")
+    assert dict(jr.open_output(tmp_path / "sums")) == {date(2026, 1, 1): 2, date(2026, 1, 2): 1.5}
 
 
 @pytest.mark.parametrize("on_worker", [False, True])

@@ -1,0 +1,134 @@
+"""Writing of Arrow tables as Avro files.
+
+Every union is `["null", T]`. fastavro takes the first branch that accepts a value, so others could lose precision.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from itertools import count
+from typing import Any, BinaryIO
+
+from jobrunner.formats.inputs import NoRows, rows_of
+from jobrunner.formats.lazy import pa
+from jobrunner.formats.markers import sync_marker
+from jobrunner.formats.outputs import CHUNK_PAIRS, BadOutput
+
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_PRIMITIVES = {
+    "null": "null", "bool": "boolean", "int64": "long", "uint32": "long", "float": "float", "double": "double",
+    **dict.fromkeys(("int8", "int16", "int32", "uint8", "uint16"), "int"),
+    **dict.fromkeys(("string", "large_string", "string_view"), "string"),
+    **dict.fromkeys(("binary", "large_binary", "binary_view"), "bytes"),
+}  # fmt: skip
+
+Convert = Callable[[Any], Any] | None  # Prepares a value that is not None for fastavro. None if that is unnecessary.
+
+
+class AvroTableWriter:
+    """A writer with the interface of pyarrow's. The constructor and the methods raise BadOutput."""
+
+    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
+        self._stream = stream
+        self._writer: Any = None
+        self._schema, self._convert = avro_schema(list(schema))
+
+    def write_table(self, table: pa.Table) -> None:
+        for batch in table.to_batches():
+            self.write_batch(batch)
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        for start in range(0, len(batch), CHUNK_PAIRS):
+            try:
+                rows = rows_of(batch.slice(start, CHUNK_PAIRS))
+            except NoRows as error:
+                raise BadOutput(f"Avro: {error}") from error
+            write = self._open(rows).write
+            for row in map(self._convert, rows) if self._convert else rows:
+                write(row)
+
+    def close(self) -> None:
+        self._open([]).flush()
+
+    def _open(self, first_rows: list[Any]) -> Any:
+        from fastavro.write import Writer
+
+        if self._writer is None:
+            marker = sync_marker(repr(first_rows).encode())
+            self._writer = Writer(self._stream, self._schema, "deflate", sync_marker=marker)
+        return self._writer
+
+
+def avro_schema(fields: list[pa.Field]) -> tuple[Any, Convert]:
+    """Return the Avro schema of rows with these fields, and their conversion. Raises BadOutput."""
+    return _Types().record(fields, "")
+
+
+class _Types:
+    """The conversion of one Arrow schema. Methods return an Avro type and its `Convert`, and raise BadOutput."""
+
+    def __init__(self) -> None:
+        self._numbers = count()  # Records need unique names.
+
+    def record(self, fields: list[pa.Field], path: str) -> tuple[Any, Convert]:
+        name, converted, converters = f"Record{next(self._numbers) or ''}", [], dict[str, Any]()
+        for field in fields:
+            below = f"{path}.{field.name}" if path else field.name
+            if not _NAME.fullmatch(field.name):
+                raise BadOutput(f"field {below!r}: Avro names have only ASCII letters, _ and, after the first, digits")
+            kind, convert = self._field(field, below)
+            converted.append({"name": field.name, "type": kind, **({"default": None} if field.nullable else {})})
+            converters |= {field.name: convert} if convert else {}
+
+        def convert_fields(row: dict[str, Any]) -> dict[str, Any]:
+            return row | {name: convert(row[name]) for name, convert in converters.items()}
+
+        return {"type": "record", "name": name, "fields": converted}, convert_fields if converters else None
+
+    def _field(self, field: pa.Field, path: str) -> tuple[Any, Convert]:
+        """Like the other methods, but the result allows None if the field does."""
+        kind, convert = self._type(field.type, path)
+        kind = ["null", kind] if field.nullable and kind != "null" else kind
+        return kind, convert and (lambda value: None if value is None else convert(value))
+
+    def _type(self, kind: pa.DataType, path: str) -> tuple[Any, Convert]:
+        types = pa.types
+        if types.is_struct(kind):
+            return self.record(list(kind), path)
+        if types.is_map(kind) and _PRIMITIVES.get(str(kind.key_type)) == "string":
+            values, convert = self._field(kind.item_field, path)
+            return {"type": "map", "values": values}, lambda pairs: _dict_of(pairs, convert, path)
+        if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+            items, convert = self._field(kind.value_field, path)
+            return {"type": "array", "items": items}, convert and (lambda values: list(map(convert, values)))
+        if types.is_dictionary(kind):
+            return self._type(kind.value_type, path)
+        if types.is_uint64(kind):
+            return self._type(pa.decimal128(20, 0), path)[0], Decimal
+        if types.is_float16(kind):
+            return "float", float
+        if scalar := _scalar_type(kind):
+            return scalar, None
+        fix = ": use its total_seconds()" if types.is_duration(kind) else ""
+        raise BadOutput(f"field {path!r}: Avro has no type for {'a timedelta' if fix else kind}{fix}")
+
+
+def _scalar_type(kind: pa.DataType) -> Any:
+    if pa.types.is_decimal(kind) and 0 <= kind.scale <= kind.precision:
+        return {"type": "bytes", "logicalType": "decimal", "precision": kind.precision, "scale": kind.scale}
+    if pa.types.is_timestamp(kind):
+        return {"type": "long", "logicalType": "timestamp-micros" if kind.tz else "local-timestamp-micros"}
+    if pa.types.is_date(kind):
+        return {"type": "int", "logicalType": "date"}
+    if pa.types.is_time(kind):
+        return {"type": "long", "logicalType": "time-micros"}
+    return "bytes" if pa.types.is_fixed_size_binary(kind) else _PRIMITIVES.get(str(kind))
+
+
+def _dict_of(pairs: list[tuple[str, Any]], convert: Convert, path: str) -> dict[str, Any]:
+    result = {key: convert(value) for key, value in pairs} if convert else dict(pairs)
+    if len(result) < len(pairs):
+        raise BadOutput(f"field {path!r}: a map has a key twice, which Avro cannot store")
+    return result
