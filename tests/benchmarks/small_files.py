@@ -47,7 +47,7 @@ def run_ray_data(source: Path, output: Path) -> None:
     import ray
     import ray.data
 
-    ray.init(include_dashboard=False, log_to_driver=False)
+    ray.init("local", include_dashboard=False, log_to_driver=False)  # Never join a cluster from `ray start`.
     ray.data.DataContext.get_current().enable_progress_bars = False
     ray.data.read_binary_files(str(source), include_paths=True).map_batches(map_batch).write_csv(str(output))
 
