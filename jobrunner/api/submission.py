@@ -311,7 +311,7 @@ def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]
     sources = _file_urls(spec)
     if pipes := [url for urls in sources for url in urls if pipe_name(url)]:
         list_sources([[url for url in urls if url not in pipes] for urls in sources])  # Fail before consuming a pipe.
-    listing = list_sources(sources, keeping_links=by_name, stored={url: store_pipe(url, spools) for url in pipes})
+    listing = list_sources(sources, of_records=by_name, stored={url: store_pipe(url, spools) for url in pipes})
     listing = check_directories(listing, refuses=settings.input.directory_checks == "fail")
     files = list(listing.files)
     for index, source in enumerate(spec.sources):

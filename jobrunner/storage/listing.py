@@ -69,24 +69,24 @@ class _Notes(msgspec.Struct):
     problems: list[str] = []
     directories: list[InputDirectory] = []
     named: dict[str, set[str]] = {}  # Explicitly named files, by directory.
-    keeps_links: bool = False
+    as_records: bool = False
 
 
 def list_sources(
-    sources: Sequence[Sequence[str]], keeping_links: Container[int] = (), stored: Mapping[str, str] = {}
+    sources: Sequence[Sequence[str]], of_records: Container[int] = (), stored: Mapping[str, str] = {}
 ) -> Listing:
     """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
 
-    `keeping_links` has the indices of the sources to list with `keeps_links`. See `list_inputs` for `stored`.
+    `of_records` has the indices of the sources to list with `as_records`. See `list_inputs` for `stored`.
     """
     if len(sources) == 1:
-        return list_inputs(sources[0], keeps_links=0 in keeping_links, stored=stored)
+        return list_inputs(sources[0], as_records=0 in of_records, stored=stored)
     files: list[InputFile] = []
     directories: list[InputDirectory] = []
     problems: list[str] = []
     for number, inputs in enumerate(sources):
         try:
-            listing = list_inputs(inputs, keeps_links=number in keeping_links, stored=stored)
+            listing = list_inputs(inputs, as_records=number in of_records, stored=stored)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
             directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
         except SpecError as error:
@@ -95,17 +95,17 @@ def list_sources(
     return Listing(tuple(files), tuple(directories))
 
 
-def list_inputs(inputs: Sequence[str], *, keeps_links: bool = False, stored: Mapping[str, str] = {}) -> Listing:
+def list_inputs(inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}) -> Listing:
     """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
 
-    With `keeps_links`, every symbolic link is a file of its own, even if its target is listed too. `stored` has the
-    blob names of inputs that ship with the job.
+    If the files are listed `as_records`, a symbolic link is a file of its own, and a folder marker is none. `stored`
+    has the blob names of inputs that ship with the job.
     """
-    notes = _Notes(keeps_links=keeps_links)
+    notes = _Notes(as_records=as_records)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
     with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
-        requests = {text: pool.submit(_remote, text) for text in remotes}
+        requests = {text: pool.submit(_remote, text, as_records=as_records) for text in remotes}
     for text in inputs:
         if text in stored:
             files.append(stat_input(stored[text]))
@@ -118,7 +118,7 @@ def list_inputs(inputs: Sequence[str], *, keeps_links: bool = False, stored: Map
             notes.directories += more.directories
     refuse_inputs(notes.problems)
     named = (InputDirectory(os.path.realpath(path), named=frozenset(names)) for path, names in notes.named.items())
-    distinct = tuple({file.link or file.url: file for file in files}.values()) if keeps_links else _distinct(files)
+    distinct = tuple({file.link or file.url: file for file in files}.values()) if as_records else _distinct(files)
     return Listing(distinct, (*notes.directories, *named))
 
 
@@ -271,7 +271,7 @@ def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None
 def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterator[InputFile]:
     """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
     problems = notes.problems
-    if link == real or (not notes.keeps_links and path_columns(link).items() <= path_columns(real).items()):
+    if link == real or (not notes.as_records and path_columns(link).items() <= path_columns(real).items()):
         link = ""
     if not is_text(real + link):
         problems.append(f"{link if is_text(real) else real!a}: the name is not UTF-8")
@@ -332,7 +332,7 @@ def _is_dir(entry: "os.DirEntry[str]") -> bool:
         return False
 
 
-def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Notes]:
+def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -> tuple[list[InputFile], _Notes]:
     """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
@@ -369,7 +369,14 @@ def _remote(text: str, enough: int = sys.maxsize) -> tuple[list[InputFile], _Not
     if not files:
         names = [name.rpartition("/")[2] for root in roots for name in filesystem.find(root)]
         _refuse_hidden(names, shown, notes.problems)
+    if as_records:
+        files = {name: info for name, info in files.items() if not _is_folder_marker(info)}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
+
+
+def _is_folder_marker(info: dict[str, Any]) -> bool:
+    """Return True for an empty object that stands for a directory, as web consoles and Hadoop create them."""
+    return info.get("size") == 0 and info["name"].endswith(("/", "_$folder$"))
 
 
 def _without_directory_prefix(filesystem: Any, pattern: str) -> str:

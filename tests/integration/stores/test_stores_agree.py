@@ -176,16 +176,29 @@ def test_inputs_are_listed_range_read_and_checked_for_changes(
         assert file.read(10) == data[5_000_000:5_000_010]
         file.seek(0)
         assert b"".join(iter(lambda: file.read(1 << 20), b"")) == data
-    store.put("test/in/empty", b"")
-    assert [File(file).read() for file in list_inputs(["s3://test/in"]).files] == [data, data, b""]
-    with File(listed[1]).open() as file:
-        assert file.seek(-3, 2) and file.read() == data[-3:]
     store.put("test/in/b.txt", data[1:] + b"x")
-    with pytest.raises(InputChanged, match=r"s3://test/in/b\.txt"):
-        File(listed[1]).read()
     assert stat_input("s3://test/in/b.txt").etag != listed[1].etag
     with pytest.raises(SpecError, match=r"s3://test/nowhere.*No such file"):
         list_inputs(["s3://test/nowhere", "s3://test/in"])
+
+
+def test_objects_are_records_but_folder_markers_are_not(
+    seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for variable, value in seaweed_server.env.items():
+        monkeypatch.setenv(variable, value)
+    store, data = open_store("s3://test/records")[0], bytes(range(256)) * 20_000
+    store.put("test/records/a/large", data)
+    store.put("test/records/empty", b"")
+    for marker in ("a/", "none/", "a_$folder$"):
+        open_filesystem("s3://test")[0].call_s3("put_object", Bucket="test", Key=f"records/{marker}")
+    large, empty = map(File, list_inputs(["s3://test/records"], as_records=True).files)
+    assert (large.read(), empty.read(), empty.path) == (data, b"", "s3://test/records/empty")
+    with large.open() as file:
+        assert file.seek(-3, 2) and file.read() == data[-3:]
+    store.put("test/records/a/large", data[::-1])
+    with pytest.raises(InputChanged, match="s3://test/records/a/large"):
+        large.read()
 
 
 def test_input_directories_are_checked_on_s3(seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
