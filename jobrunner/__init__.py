@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from jobrunner.api.handle import JobHandle, JobResult
     from jobrunner.api.job import Job
     from jobrunner.api.locks import AsyncLock, Lock
-    from jobrunner.commit.reader import Output, open_output
+    from jobrunner.commit.opening import open_output
+    from jobrunner.commit.reader import Output
     from jobrunner.errors import (
         Compacted,
         CorruptData,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from jobrunner.formats.fixed import Records
     from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
     from jobrunner.formats.jsonl import JsonLines
+    from jobrunner.formats.lakehouse.formats import Delta, Iceberg
     from jobrunner.formats.orc import Orc
     from jobrunner.formats.outputs import OutputFormat, RecordWriter, RowWriter
     from jobrunner.formats.parquet import Parquet
@@ -67,12 +69,13 @@ __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
     "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count",
-    "Csv", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Input", "InputFormat",
-    "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy",
-    "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet",
-    "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "SequenceFile", "SpecError",
-    "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "batch",
-    "count_words", "counter", "named_output", "open_output", "param", "split_words", "task", "whole_split",
+    "Csv", "Delta", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Iceberg", "Input",
+    "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock",
+    "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat",
+    "Parquet", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "SequenceFile",
+    "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob",
+    "Warc", "batch", "count_words", "counter", "named_output", "open_output", "param", "split_words", "task",
+    "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -82,7 +85,8 @@ _HOMES = {
     "jobrunner.api.definition": ("Input", "Step"),
     "jobrunner.api.job": ("Job",),
     "jobrunner.api.locks": ("AsyncLock", "Lock"),
-    "jobrunner.commit.reader": ("Output", "open_output"),
+    "jobrunner.commit.opening": ("open_output",),
+    "jobrunner.commit.reader": ("Output",),
     "jobrunner.errors": (
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
@@ -100,6 +104,7 @@ _HOMES = {
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),
     "jobrunner.formats.jsonl": ("JsonLines",),
+    "jobrunner.formats.lakehouse.formats": ("Delta", "Iceberg"),
     "jobrunner.formats.orc": ("Orc",),
     "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
     "jobrunner.formats.parquet": ("Parquet",),

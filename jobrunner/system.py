@@ -63,14 +63,15 @@ def _libc() -> Any:
 # --- starting and terminating processes -------------------------------------------------------------------------------
 
 
-def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = ()) -> int:
+def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = (), may_fork: bool = True) -> int:
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
-    The caller must close its copies of those sockets. The sockets in `close` are closed in the child.
+    The caller must close its copies of those sockets. The sockets in `close` are closed in the child. Without
+    `may_fork`, the child is a fresh interpreter on Linux too.
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    if not LINUX:
+    if not (LINUX and may_fork):
         return os.posix_spawn(sys.executable, _python_command(main), {**os.environ, "PYTHONHASHSEED": _hash_seed()})
     _libc()
     pid = os.fork()

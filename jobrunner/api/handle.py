@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from jobrunner.api.cluster_connection import ClusterConnection, wait_for
-from jobrunner.commit.reader import open_output
+from jobrunner.commit.opening import open_output
 from jobrunner.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
 from jobrunner.ids import JobId, RecordPosition, TaskId
 from jobrunner.protocol.client import (
@@ -343,7 +343,7 @@ def output_lines(status: JobStatus) -> Iterator[str]:
         output = open_output(status.output)
     except SpecError as error:
         raise CorruptData(error.message, url=status.output) from error
-    if output.job != status.id:
+    if output.job != status.id and output.manifest.commit != "table":  # A table has no lines, as `lines` explains.
         message = f"{status.output} is now the output of job {output.job}: that of job {status.id} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()

@@ -155,6 +155,11 @@ _TABLES = {
     "acid": "a transactional Hive table",
     "stream": "the output of a Spark stream",
 }
+_TABLE_FIXES = {
+    "delta": 'read its directory with input_format="delta"',
+    "iceberg": "read it by its identifier with input_format=Iceberg(catalog=...)",
+}
+_EXPORT = "export the table to plain files with a tool that reads its log"
 # These markers are common directory names, so their contents must match too.
 _LOG_FILES = {
     "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
@@ -266,7 +271,7 @@ class _Checker:
             if kind not in _LOG_FILES or any(map(_LOG_FILES[kind].fullmatch, self._names(f"{table}/{log}"))):
                 yield _Finding(
                     f"{shown_url(table)} is {_TABLES[kind]} (it has {log}), whose files may also hold deleted, "
-                    "replaced or uncommitted rows: export the table to plain files with a tool that reads its log"
+                    f"replaced or uncommitted rows: {_TABLE_FIXES.get(kind, _EXPORT)}"
                 )
 
     def _output(self, directory: InputDirectory, names: Sequence[str], kept: list[InputFile]) -> Iterator[_Finding]:

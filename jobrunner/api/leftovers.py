@@ -9,6 +9,7 @@ from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.recovery import Leftover, OutputLocation
 from jobrunner.commit.registry import choose_committer
 from jobrunner.errors import JobrunnerError
+from jobrunner.formats.registry import is_table
 from jobrunner.ids import JobId
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.filesystem import use_config_dir
@@ -20,7 +21,12 @@ _NAMED_MAX = 5
 
 
 def clean_up_leftovers(
-    url: str, job: JobId, settings: Settings, running: Callable[[], Container[str]] = frozenset
+    url: str,
+    job: JobId,
+    settings: Settings,
+    running: Callable[[], Container[str]] = frozenset,
+    *,
+    format: object = None,
 ) -> None:
     """Clean up an output location for `job`. `running` returns the active jobs, which clean up after themselves.
 
@@ -29,8 +35,14 @@ def clean_up_leftovers(
     try:
         use_config_dir(settings.storage.config_dir)
         refuse_password(url, "output")
-        output = canonical_output(url) if is_local(url) else canonical_url(url)
-        location = choose_committer(output, settings.output.commit).open_location(output)
+        if is_table(format):
+            from jobrunner.commit.table.maintenance import TableLocation, location_of
+
+            output = location_of(url, format)
+            location: OutputLocation = TableLocation(output)
+        else:
+            output = canonical_output(url) if is_local(url) else canonical_url(url)
+            location = choose_committer(output, settings.output.commit).open_location(output)
         _discard_killed(location, output, job)
         leftovers = [one for one in location.leftovers() if one.job != job]
     except (JobrunnerError, OSError) as error:

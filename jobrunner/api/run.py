@@ -6,6 +6,7 @@ the job is validated and planned. Ctrl-C kills the job before stopping the clust
 
 import contextlib
 import logging
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
@@ -20,6 +21,7 @@ from jobrunner.api.definition import JobDefinition
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.formats.registry import is_table
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.protocol.values import ResourceRequest
@@ -65,7 +67,7 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
             end = run_embedded(on_ray, built, notebook_progress())
         return result_for_python(end.status, f"--dir {end.kept}")
-    launcher = prefork_embedded()
+    launcher = prefork_embedded(may_fork=not _has_table_threads(job))
     try:
         settings = resolve_settings(launch["settings"])
         request = make_request(job, **options)
@@ -80,13 +82,19 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     return result_for_python(end.status, f"--dir {end.kept}")
 
 
+def _has_table_threads(job: JobDefinition) -> bool:
+    """Return True if the job uses tables and this process may have started their libraries, which fail in a fork."""
+    formats = (job.output_format, *(source.format for source in job.sources))
+    return bool({"deltalake", "pyiceberg"} & sys.modules.keys()) and any(map(is_table, formats))
+
+
 def prepare_embedded(
     cluster: "EmbeddedCluster", job: JobDefinition, request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError."""
     from jobrunner.api.leftovers import clean_up_leftovers
 
-    clean_up_leftovers(request.output, request.job_id, settings)
+    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
     built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True)
     check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
@@ -119,7 +127,7 @@ def prepare_on_ray(
         def cluster() -> "RayJobCluster":
             return stack.enter_context(start_job_cluster(wanted))
 
-        clean_up_leftovers(request.output, request.job_id, settings)
+        clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
         built = prepare(job, request, settings, slots=lambda: cluster().slots)
         cluster().begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
         yield cluster(), built

@@ -36,7 +36,7 @@ from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unk
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, ReadContext
 from jobrunner.formats.items import ITEMS_URL, Items
-from jobrunner.formats.registry import input_format, output_format, require_extras
+from jobrunner.formats.registry import input_format, is_table, output_format, require_extras
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import TotalOrder
@@ -145,6 +145,7 @@ def prepare(
     spec = validate(job, request)
     _check_extras(spec)
     output = _check_output(spec, settings)
+    spec = msgspec.structs.replace(spec, output_format=output.format or spec.output_format)
 
     mappers = request.options["mappers"]
     settings = _without_file_limit(settings) if mappers else settings
@@ -197,6 +198,9 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
             other = "input" if urls else "the job's own inputs"
             raise SpecError(f"items: given together with {other}, allowed: Job(inputs=[Input.from_items(...), ...])")
         items = Input.from_items(options["items"], job.sources[0].map)
+    if "if_exists" in given and is_table(job.output_format):
+        allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
+        raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
     return JobRequest(
         options,
         input=((ITEMS_URL,),) if items else _sources(job, urls),
@@ -247,19 +251,37 @@ def _check_extras(spec: "JobSpec") -> None:
 def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
     """Check that the job may write its output. Return its canonical URL and its committer."""
     from jobrunner.commit.committer import OutputRequest
-    from jobrunner.commit.registry import choose_committer
+    from jobrunner.commit.registry import TABLE, choose_committer, committer_named
 
     if settings.output.external_lock:
         from jobrunner.external_locks.address import parse_external_lock
 
         parse_external_lock(settings.output.external_lock)
     inputs = tuple(chain.from_iterable(_file_urls(spec)))
-    committer = choose_committer(spec.output, settings.output.commit)
-    target = committer.validate(OutputRequest(spec.output, spec.if_exists, inputs))
+    others = [source for source in spec.sources if not isinstance(source.format, FileInputFormat)]
+    sources = tuple((url, source.format) for source in others for url in source.urls)
+    _check_table_is_alone(spec, settings)
+    is_to_table = is_table(spec.output_format)
+    committer = committer_named(TABLE) if is_to_table else choose_committer(spec.output, settings.output.commit)
+    request = OutputRequest(spec.output, spec.if_exists, inputs, spec.job, spec.output_format, sources)
+    target = committer.validate(request)
     refuse_ray_working_directory("output", target.url)
     if spec.if_exists == "replace":
         _check_partitioning(spec, target.url)
     return target
+
+
+def _check_table_is_alone(spec: "JobSpec", settings: Settings) -> None:
+    """Reject other outputs beside a table, since no transaction would cover both."""
+    formats = {stage.output: stage.output_format or spec.output_format for stage in spec.stages if stage.output}
+    formats |= spec.named_outputs
+    if not any(map(is_table, formats.values())):
+        return
+    if len(formats) > 1:
+        found = ", ".join(formats)
+        raise SpecError(f"outputs: found {found}, allowed: no named outputs together with a Delta or Iceberg table")
+    if "keep" in (spec.on_error, settings.input.bad_records):
+        raise SpecError("input.bad_records, on_error: found keep, allowed: fail or skip, because the output is a table")
 
 
 def _check_partitioning(spec: "JobSpec", url: str) -> None:

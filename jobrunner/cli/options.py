@@ -95,7 +95,9 @@ def _job_overrides(
     input_format: Annotated[
         str | None,
         typer.Option(
-            "--input-format", metavar="NAME", help="Such as jsonl, csv or files.  [default: the job's format]"
+            "--input-format",
+            metavar="NAME[:K=V,...]",
+            help="Such as jsonl, csv, files or delta:version=3.  [default: the job's format]",
         ),
     ] = None,
     files: Annotated[
@@ -109,6 +111,14 @@ def _job_overrides(
     archives: Annotated[
         list[str] | None,
         typer.Option("--archive", metavar="PATH", help="Archive to ship and unpack into a directory of the same name."),
+    ] = None,
+    output_format: Annotated[
+        str | None,
+        typer.Option(
+            "--output-format",
+            metavar="NAME[:K=V,...]",
+            help="Such as parquet or delta:mode=append,partition_by=day.  [default: the job's format]",
+        ),
     ] = None,
     requirements: Annotated[
         str | None, typer.Option("--requirements", metavar="FILE", help="Requirements file to install on the workers.")

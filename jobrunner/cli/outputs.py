@@ -165,8 +165,8 @@ def verify(
 ) -> None:
     """Check that an output is complete and unmodified.
 
-    Compares the files with the sizes and checksums in the _SUCCESS manifest. No cluster is required. Exits with status
-    5 if a file is missing or corrupt.
+    Compares the files with the sizes and checksums in the _SUCCESS manifest, or with the metadata of a Delta or
+    Iceberg table. No cluster is required. Exits with status 5 if a file is missing or corrupt.
 
     \b
     Example:
@@ -177,11 +177,12 @@ def verify(
     from jobrunner.storage.urls import is_local, local_path, refuse_password
 
     refuse_password(output, "OUTPUT")
-    if is_local(output) and not os.path.isdir(local_path(output)):
-        raise SpecError(f"OUTPUT: found {output!r}, allowed: the output directory of a job")
     use_stores(output, config, sets)
     try:
-        report = committer_at(output).verify(output)
+        committer = committer_at(output)
+        if is_local(output) and not os.path.isdir(local_path(output)) and not committer.recognizes(output):
+            raise SpecError(f"OUTPUT: found {output!r}, allowed: the output directory of a job")
+        report = committer.verify(output)
     except OSError as error:
         raise unreadable(output, error) from error
     if as_json:
@@ -203,4 +204,5 @@ def verify(
             print(problem, file=sys.stderr)
         raise CorruptData(f"{report.path} does not match its manifest; problems found: {len(report.problems)}")
     if not as_json:
-        print(f"{report.path} is intact: job {report.job}, {report.parts} parts, {report.records} records")
+        job = f"job {report.job}, " if report.job else ""  # A table may have only files from other writers.
+        print(f"{report.path} is intact: {job}{report.parts} parts, {report.records} records")

@@ -29,7 +29,7 @@ from jobrunner.cli.options import (
 )
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import output_format
+from jobrunner.formats.registry import is_table, output_format
 from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, resolve_options, select_options
 
 if TYPE_CHECKING:
@@ -199,7 +199,8 @@ def _run_embedded(
         _signals_as_interrupts(),
         launcher.start(settings, masters=launch["masters"], workers=launch["workers"], slots=slots) as cluster,
     ):
-        job, request = _load(arguments)  # The user's imports may be slow, so overlap them with master startup.
+        # The user's imports may be slow, so overlap them with master startup.
+        job, request = _load(arguments, prints=prints)
         request = msgspec.structs.replace(request, is_printed=prints)
         built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)
         usable = _usable_slots(job, request, lambda: slots * launch["workers"])
@@ -271,19 +272,22 @@ def _run_on_cluster(
             request.job_id,
             client.settings,
             lambda: {one.id for one in client.jobs() if not one.cleaned_up},
+            format=job.output_format,
         )
         file_format = output_format(job.output_format)
         handle, slots = submission.submit(client, job, request), _usable_slots(job, request, client.slots)
         _follow(handle, where, timeout=None, as_json=as_json, file_format=file_format, slots=slots)
 
 
-def _load(arguments: JobArguments) -> "tuple[Job, JobRequest]":
+def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRequest]":
     from jobrunner.api.secret_masking import mask_command
     from jobrunner.api.submission import make_request
     from jobrunner.cli.target import load_target
 
     target = load_target(arguments.target)
     job = _with_overrides(target.job, arguments.overrides)
+    if prints and is_table(job.output_format):
+        job = _with_overrides(job, {"output_format": "jsonl"})
     options = select_options(SubmitOptions, {"name": target.name} | arguments.options)
     return job, make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)
 

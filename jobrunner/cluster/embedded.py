@@ -155,10 +155,11 @@ def _delete_killed_runs() -> None:
             logger.info("deleted %s, left by a killed run", path)
 
 
-def prefork_embedded() -> EmbeddedLauncher:
+def prefork_embedded(*, may_fork: bool = True) -> EmbeddedLauncher:
     """Fork the fork server and the supervisor. Call this before the process has an event loop or threads.
 
     Modules needed by the daemons and the client are imported between the two forks, so that the children share them.
+    Without `may_fork`, both children are fresh interpreters.
     """
     from jobrunner.gc_pause import gc_paused
     from jobrunner.runtime.loading.importing import refuse_during_import
@@ -169,11 +170,12 @@ def prefork_embedded() -> EmbeddedLauncher:
         from jobrunner.worker.process.forkserver import start_fork_server
         from jobrunner.worker.process.processes import run_child
 
-    fork_server = start_fork_server(one_job=True)
+    fork_server = start_fork_server(one_job=True, may_fork=may_fork)
     with gc_paused():
         _import_for_children()
     ours, theirs = socket.socketpair()
-    pid = system.start_process(partial(run_child, partial(_supervisor_main, theirs, fork_server)), close=[ours])
+    main = partial(run_child, partial(_supervisor_main, theirs, fork_server))
+    pid = system.start_process(main, close=[ours], may_fork=may_fork)
     theirs.close()
     fork_server.close()
     os.set_inheritable(ours.fileno(), False)

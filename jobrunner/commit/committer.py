@@ -37,9 +37,10 @@ from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_ur
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
 from jobrunner.errors import CommitRefused, CorruptData, StageGone
+from jobrunner.ids import JobId
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import CommitPlan, IfExists, OutputTarget
+from jobrunner.spec.plan_values import CommitPlan, IfExists, OutputTarget, PlannedFormat
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.hdfs import RENAME_SCHEMES, open_tree
 from jobrunner.storage.object_store import ManifestStore, ObjectStore
@@ -56,6 +57,9 @@ class OutputRequest(msgspec.Struct, frozen=True):
     url: str
     if_exists: IfExists
     inputs: tuple[str, ...] = ()
+    job: JobId = JobId("")
+    format: PlannedFormat = None
+    sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
 
 
 class AttemptFiles(Protocol):

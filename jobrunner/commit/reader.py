@@ -32,6 +32,10 @@ from jobrunner.storage.partition_columns import partition_types, path_columns, t
 from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 
 
+class NoOutput(SpecError):
+    """There is no _SUCCESS file."""
+
+
 class Output(msgspec.Struct, frozen=True):
     """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs, or rows as dicts.
 
@@ -208,13 +212,7 @@ def _with_partitions(dataset: Any, parts: list[Part], columns: dict[str, Any]) -
 def open_output(
     url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
 ) -> Output:
-    """Open the committed output at a path or URL. If the job wrote several outputs, `name` selects one.
-
-    `format` is needed to iterate over an output whose format is neither built in nor registered by an entry point.
-
-    Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
-    belongs to a failed job.
-    """
+    """Implement `jobrunner.open_output` for an output directory. Raises NoOutput if there is none."""
     url = os.fspath(url)
     refuse_password(url, "output")
     output = canonical_url(url)
@@ -223,7 +221,7 @@ def open_output(
         with open_input(success) as file:
             data = file.read()
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise SpecError(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from error
+        raise NoOutput(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from error
     except OSError as error:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     manifest = decode_manifest(data, where=shown_url(success))
@@ -316,7 +314,7 @@ def verify_output(url: str) -> VerifyReport:
     examples = {part.output: part for part in manifest.files}
     has_lines = {output: _has_line_per_record(manifest, part) for output, part in examples.items()}
     for part in manifest.files:
-        problems += _part_problems(path, part, counts_lines=has_lines[part.output])
+        problems += part_problems(path, part, counts_lines=has_lines[part.output])
     listed = {part.name for part in manifest.all_parts if not part.path}
     outputs = set(manifest.outputs) if len(manifest.outputs) > 1 else set()
     for name in _visible_names(path, listed_directories(listed) | outputs):
@@ -378,7 +376,7 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
         return False
 
 
-def _part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]:
+def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]:
     if not is_part_name(part.name) or ".." in part.path.split("/") or part.path.startswith("/"):
         yield f"{part.name!r} is not a valid part name"
         return

@@ -35,6 +35,7 @@ BUILT_IN: dict[str, type[OutputCommitter]] = {
     "move": ObjectStoreCommitter,
     "manifest": ManifestCommitter,
 }
+TABLE = "table"  # For Delta and Iceberg. The output format selects it, and it is imported on demand.
 
 
 def committer_names() -> list[str]:
@@ -46,6 +47,10 @@ def committer_named(name: str) -> type[OutputCommitter]:
     """Return a registered committer. Raises SpecError if it is not installed or cannot be loaded."""
     if name in BUILT_IN:
         return BUILT_IN[name]
+    if name == TABLE:
+        from jobrunner.commit.table.committer import TableCommitter
+
+        return TableCommitter
     if name not in _plugins():
         allowed = ", ".join(committer_names())
         raise SpecError(
@@ -89,6 +94,8 @@ def committer_at(url: str) -> type[OutputCommitter]:
             continue
         if committer.supports(url) and committer.recognizes(url):
             return committer
+    if committer_named(TABLE).recognizes(url):
+        return committer_named(TABLE)
     return choose_committer(url)
 
 
@@ -99,6 +106,6 @@ def _plugins() -> "dict[str, dict[str, EntryPoint]]":
 
     plugins: dict[str, dict[str, EntryPoint]] = {}
     for point in sorted(entry_points(group=ENTRY_POINT_GROUP), key=lambda point: (point.name, point.value)):
-        if point.name not in BUILT_IN:
+        if point.name not in (*BUILT_IN, TABLE):
             plugins.setdefault(point.name, {})[point.value] = point
     return plugins

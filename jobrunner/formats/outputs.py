@@ -138,6 +138,7 @@ class OutputFormat:
     preload:             As in InputFormat.
     shares_schema:       If false, a part without rows need not be rewritten once the schema of the rows is known.
     keeps_partition_columns: If true, partition columns are also written to the files, which most readers refuse.
+    derives_partitions:  If true, `partitioning` does not name fields, but the results of `derive_partitions`.
     required_extra:      For a built-in format, the extra that submitters and workers must have installed.
     """
 
@@ -148,6 +149,7 @@ class OutputFormat:
     preload: ClassVar[tuple[str, ...]] = ()
     shares_schema: ClassVar[bool] = True
     keeps_partition_columns: ClassVar[bool] = False
+    derives_partitions: ClassVar[bool] = False
     required_extra: ClassVar[Extra | None] = None
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
@@ -173,6 +175,10 @@ class OutputFormat:
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
+        raise NotImplementedError
 
     def writes_pairs(self) -> bool:
         return type(self).open is not OutputFormat.open

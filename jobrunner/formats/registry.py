@@ -13,8 +13,8 @@ import inspect
 import pickle
 import re
 import sys
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, get_origin
 
 import msgspec
 
@@ -41,7 +41,10 @@ BUILT_IN = {
     "records": "jobrunner.formats.fixed:Records",
     "sequence": "jobrunner.formats.sequence:SequenceFile",
     "files": "jobrunner.formats.whole_files:Files",
+    "delta": "jobrunner.formats.lakehouse.formats:Delta",
+    "iceberg": "jobrunner.formats.lakehouse.formats:Iceberg",
 }
+TABLES = ("delta", "iceberg")
 ENTRY_POINT_GROUP = "jobrunner.formats"
 ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 
@@ -100,10 +103,11 @@ def row_output(plan: OutputPlan) -> OutputPlan:
 def _resolve(key: str, value: object, kind: type) -> Any:
     if isinstance(value, kind):
         return value
-    found = _class_named(value) if isinstance(value, str) else None
+    name, _, options = value.partition(":") if isinstance(value, str) else ("", "", "")
+    found = _class_named(name) if name in BUILT_IN or (name and not options) else None
     if found is not None and issubclass(found, kind):
         try:
-            return found()
+            return _with_options(key, found, options) if options else found()
         except TypeError as error:
             raise SpecError(
                 f"{key}: found {value!r}, allowed: {found.__name__}(...) with its options: {error}"
@@ -118,6 +122,27 @@ def _resolve(key: str, value: object, kind: type) -> Any:
     ]
     names += sorted({point.name for point in _entry_points()} - {*BUILT_IN, value if found else ""})
     raise SpecError(f"{key}: found {value!r}, allowed: {', '.join(names)}, or an instance of {kind.__name__}")
+
+
+def _with_options(key: str, format: Any, text: str) -> Any:
+    """Construct a built-in format from options such as "mode=append,partition_by=day,shop"."""
+    types = {field.name: field.type for field in msgspec.structs.fields(format) if not field.name.startswith("_")}
+    options: dict[str, Any] = {}
+    for item in re.split(r",(?=\w+=)", text):
+        name, equals, value = item.partition("=")
+        is_list = get_origin(types.get(name)) in (tuple, Sequence)
+        if not equals or name not in types or (name in options and not is_list):
+            raise SpecError(f"{key}: found the option {item!r}, allowed: NAME=VALUE for {', '.join(types) or 'none'}")
+        options[name] = [*options.get(name, ()), *re.split(r",(?![^(]*\))", value)] if is_list else value
+    try:
+        return msgspec.convert(options, format, strict=False)
+    except msgspec.ValidationError as error:
+        raise SpecError(f"{key}: found the options {text!r}: {error}") from None
+
+
+def is_table(format: object) -> bool:
+    """Return True for a Delta or Iceberg format or its name, without importing anything."""
+    return (format.partition(":")[0] if isinstance(format, str) else _NAMES.get(_path_of(format))) in TABLES
 
 
 def _require(key: str, format: object, base: type, *methods: str) -> None:

@@ -62,7 +62,8 @@ class RowBuffer:
         self.copies: list[dict[str, Any]] | None = None  # If set, it receives every row too.
         self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to capture at once, given the size of the previous ones.
         self._format, self._bytes_max = format, bytes_max
-        self._partition_by = list(format.partitioning())
+        self._directory_names = list(format.partitioning())
+        self._partition_by = [] if format.derives_partitions else self._directory_names  # The fields among them.
         self._unseen = set(self._partition_by)
         self._texts = format.row_texts()
         self._declared = format.row_schema()
@@ -177,7 +178,7 @@ class RowBuffer:
         with as_bad_output():
             last = dict(self._take_held())
         whole = self._struct_type()
-        for directory in sorted({*last, *self._spooled}) if self._partition_by else [""]:
+        for directory in sorted({*last, *self._spooled}) if self._directory_names else [""]:
             yield directory, self._batches(self._pieces(directory, whole, last), schema)
 
     def _struct_type(self) -> Any:
@@ -221,18 +222,20 @@ class RowBuffer:
             pa.concat_arrays([one if one.type == whole else row_values.conform(one, whole) for one in held])
         )
         del held
-        if not self._partition_by:
+        if not self._directory_names:
             yield "", batch
             return
         names = batch.schema.names
         keys = [batch.column(name) if name in names else pa.nulls(len(batch)) for name in self._partition_by]
+        if self._format.derives_partitions:
+            keys = self._format.derive_partitions(batch)
         order, starts = _group(keys)
         values = zip(*(python_values(key.take(number_column(order[starts]))) for key in keys), strict=True)
         batch, bounds = batch.take(number_column(order)), [*starts.tolist(), len(order)]
         for row, start, end in zip(values, bounds, bounds[1:], strict=False):
             try:
                 directory = "".join(
-                    f"{partition_directory(*pair)}/" for pair in zip(self._partition_by, row, strict=True)
+                    f"{partition_directory(*pair)}/" for pair in zip(self._directory_names, row, strict=True)
                 )
             except ValueError as error:
                 raise BadOutput(f"partition_by: {error}") from None

@@ -107,6 +107,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
+    format: PlannedFormat = None  # If set, it replaces the job's output format, and knows what the committer found.
 
 
 class OutputPlan(PlanValue, frozen=True):

@@ -14,7 +14,7 @@ import pyarrow.parquet
 import pytest
 
 from jobrunner import Csv, FileInputFormat, OutputFormat, Records, RecordWriter, Text
-from jobrunner.formats.registry import BUILT_IN
+from jobrunner.formats.registry import BUILT_IN, TABLES
 from jobrunner.testing import check_input_format, check_output_format, check_row_format
 
 ROOT = Path(__file__).parents[2]
@@ -40,8 +40,8 @@ SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-Snappy
 
 
 def test_every_built_in_format_is_checked() -> None:
-    """test_orc.py and test_warc.py check their formats, on the files of other programs."""
-    assert {*OUTPUTS, "files", "orc", "warc"} == set(BUILT_IN)
+    """test_orc.py, test_warc.py and test_table_*.py check their formats, on the files of other programs."""
+    assert {*OUTPUTS, "files", "orc", "warc"} == set(BUILT_IN) - set(TABLES)
 
 
 def test_files_as_records(tmp_path: Path) -> None:

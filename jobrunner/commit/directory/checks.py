@@ -37,11 +37,16 @@ def check_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> s
     """
     output = canonical_output(url)
     staging_paths(output, _ANY_JOB)
+    check_placement(output, inputs)
+    _check_existing(output, if_exists)
+    return output
+
+
+def check_placement(output: str, inputs: Iterable[str]) -> None:
+    """Raise SpecError if a directory cannot be created at this path, or overlaps the inputs or another output."""
     _check_inputs(output, inputs)
     _check_parent(output)
     _check_above(output)
-    _check_existing(output, if_exists)
-    return output
 
 
 def _inspect(path: str) -> OutputState:

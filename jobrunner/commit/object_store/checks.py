@@ -52,6 +52,13 @@ def check_store_output(
     return OutputTarget(output, found.kind, found.create, found.swap, found.withdraw, caveats(found))
 
 
+def probe_location(url: str, inputs: Iterable[str]) -> StoreCapabilities:
+    """Probe the store of a directory, whatever it holds. Raises SpecError if a job cannot write there."""
+    with _checking(url, inputs) as output:
+        store, path = open_store(output)
+        return probe(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
+
+
 def caveats(store: StoreCapabilities) -> list[str]:
     """Return user-facing descriptions of the guarantees that outputs on this store lack."""
     if store.kind == "manifest":

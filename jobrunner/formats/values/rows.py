@@ -377,6 +377,9 @@ def conform(column: Any, target: Any, path: str = "") -> Any:
             return _conform_struct(column, target, path)
         if _is_list(kind) and _is_list(target):
             return _conform_list(column, target, path)
+        is_map = pa.types.is_map(kind) and pa.types.is_map(target)
+        if is_map and column.items.null_count and not target.item_field.nullable:
+            raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
         if isinstance(target, pa.BaseExtensionType):
             return pa.ExtensionArray.from_storage(target, conform(column, target.storage_type, path))
         return _conform_scalars(column, target, path)
@@ -385,7 +388,7 @@ def conform(column: Any, target: Any, path: str = "") -> Any:
 
 
 def _allows_nulls(kind: Any) -> bool:
-    fields = [] if pa.types.is_map(kind) else [kind.field(number) for number in range(kind.num_fields)]
+    fields = [kind.item_field] if pa.types.is_map(kind) else [kind.field(number) for number in range(kind.num_fields)]
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 

@@ -12,7 +12,8 @@ import jobrunner
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.manifest import encode_record
-from jobrunner.commit.reader import open_output, verify_output
+from jobrunner.commit.opening import open_output
+from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.arrow_ipc import Arrow

@@ -1,0 +1,48 @@
+"""`open_output`, for output directories and for tables."""
+
+import os
+
+from jobrunner.commit import reader
+from jobrunner.commit.reader import NoOutput, Output
+from jobrunner.errors import SpecError
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import is_table
+from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.storage.urls import shown_url
+
+
+def open_output(
+    url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
+) -> Output:
+    """Open the committed output at a path or URL. If the job wrote several outputs, `name` selects one.
+
+    `format` is needed to iterate over an output whose format is neither built in nor registered by an entry point.
+
+    For a Delta or Iceberg table, the result has all rows of the current snapshot. An Iceberg table is named by its
+    directory or its identifier; for an identifier in another catalog than the default, pass `Iceberg(catalog=...)`.
+
+    Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
+    belongs to a failed job.
+    """
+    url = os.fspath(url)
+    if is_table(format):
+        table = _open_table(url, format)
+    else:
+        try:
+            return reader.open_output(url, name=name, format=format)
+        except NoOutput:
+            if (table := _open_table(url, None)) is None:
+                raise
+    if name != MAIN_OUTPUT:
+        raise SpecError(f"name: found {name!r}, allowed: {MAIN_OUTPUT}, because {shown_url(url)} is a table")
+    assert table is not None
+    return table
+
+
+def _open_table(url: str, format: OutputFormat | str | None) -> Output | None:
+    from jobrunner.commit.table.maintenance import open_table_output
+
+    try:
+        return open_table_output(url, format)
+    except OSError as error:
+        raise SpecError(f"{shown_url(url)} cannot be read: {shown_url(error.strerror or str(error))}") from error

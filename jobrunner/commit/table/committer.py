@@ -1,0 +1,238 @@
+"""The steps of a job that writes to a Delta or Iceberg table, and the checks before its submission."""
+
+import contextlib
+import errno
+import os
+import uuid
+from collections.abc import Iterator
+from types import TracebackType
+from typing import TYPE_CHECKING, Literal, Self
+
+from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.listing import summarize
+from jobrunner.commit.manifest import record_of
+from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.commit.table.directory import open_directory
+from jobrunner.commit.table.protocol import TableJob
+from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
+from jobrunner.failpoints import failpoint
+from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
+from jobrunner.formats.lakehouse.table import OVERWRITING, Address, Snapshot, Target, table_errors
+from jobrunner.formats.registry import load_format
+from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
+from jobrunner.protocol.worker import Winners
+from jobrunner.spec.plan_values import CommitPlan, OutputTarget
+from jobrunner.spec.settings import OutputSection
+from jobrunner.storage.urls import is_local, shown_url
+
+if TYPE_CHECKING:
+    from jobrunner.commit.reader import VerifyReport
+    from jobrunner.commit.recovery import OutputLocation
+
+
+class TableCommitter(OutputCommitter):
+    """A committer that adds the winners' files to a table in one transaction. The output format selects it."""
+
+    def __init__(self, plan: CommitPlan) -> None:
+        self._plan = plan
+        self._target: Target = load_format(plan.output.format).target
+        self._directory = open_directory(plan.output.url)
+        self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return False  # Never by URL alone.
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.formats.lakehouse.writer import plan_layout
+
+        format = request.format
+        assert isinstance(format, LakehouseFormat)
+        address = format.address(request.url)
+        with table_errors("write to", address):
+            table = open_table(address)
+            snapshot = table.load()
+            location = snapshot.location if snapshot else table.new_location()
+            _check_job_is_new(TableJob(open_directory(location), address, request.job, OutputSection()), snapshot)
+            if snapshot and format.mode == "error" and not snapshot.is_placeholder():
+                raise SpecError(f"output: {address} exists; set mode to append, overwrite or overwrite_partitions")
+            layout = snapshot.layout(format.mode) if snapshot else None
+            is_input = any(
+                isinstance(one, LakehouseFormat) and one.address(url) == address for url, one in request.sources
+            )
+        read_version = snapshot.version if snapshot and is_input and format.mode in OVERWRITING else None
+        target = Target(address, format.mode, format.partition_fields(), layout, read_version)
+        target = plan_layout(target, format.row_schema())
+        with table_errors("write to", address):
+            _check_location(address, location, request, is_new=snapshot is None)
+        return OutputTarget(location, "table", format=format.bound_to(target))
+
+    @classmethod
+    def recognizes(cls, url: str) -> bool:
+        from jobrunner.commit.table.maintenance import find_table
+
+        return find_table(url) is not None
+
+    @classmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        from jobrunner.commit.table.maintenance import TableLocation, location_of
+
+        return TableLocation(location_of(url))
+
+    @classmethod
+    def verify(cls, url: str) -> "VerifyReport":
+        from jobrunner.commit.table.maintenance import verify_table
+
+        return verify_table(url)
+
+    def write_sentinel(self) -> None:
+        self._job.write_sentinels()
+
+    def delete_sentinel(self) -> None:
+        self.clean_up()
+
+    def prove_access(self) -> None:
+        self._job.prove_access()
+
+    def check_writable(self, *, thorough: bool) -> None:
+        catalog = self._target.address.catalog_file
+        for path in (self._directory.url, os.path.dirname(catalog), catalog):
+            if is_local(path) and os.path.exists(path) and not os.access(path, os.W_OK):
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
+        if thorough and not is_local(self._directory.url):
+            probe = f"{self._job.staging}/probe-{uuid.uuid4().hex}"
+            self._directory.put(probe, b"probe")
+            self._directory.delete(probe)
+
+    def set_up(self) -> None:
+        self.prove_access()
+        try:  # Fail before any work, instead of at the commit.
+            require_library(self._target.address.kind, where="on this worker")
+            if self._target.address.kind == "iceberg" and not self._target.address.catalog_file:
+                with table_errors("open, on this worker,", self._target.address):
+                    open_table(self._target.address).load()
+        except SpecError as error:
+            raise CommitRefused(error.message, url=self._directory.url) from error
+
+    def open_attempt(self, partition: int, attempt: int, token: int) -> "TableAttempt":
+        job = self._job
+        job.check_gate()
+        if not self._directory.claim(claim := f"{job.staging}/attempts/{token}"):
+            raise Refused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
+        try:
+            job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
+        except StageGone:
+            self._directory.delete(claim)
+            self._directory.prune(job.staging)
+            raise
+        return TableAttempt(job, token)
+
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
+        for path in self._directory.files(self._job.data):
+            if path.endswith(f"-{token}.parquet"):
+                self._directory.delete(path)
+
+    def publish(self, winners: Winners) -> None:
+        self.prove_access()
+        try:
+            self._job.publish(self._target, record_of(self._plan, winners))
+        except (CommitRefused, CorruptData):
+            self.prove_access()
+            raise
+
+    def retract(self) -> Literal["withdrawn", "published"]:
+        with self._unrefusable():
+            self.prove_access()
+            return "published" if self._job.settle() == "committed" else "withdrawn"
+
+    def clean_up(self) -> bool:
+        with self._unrefusable():
+            return self._job.clean_up()
+
+    @contextlib.contextmanager
+    def _unrefusable(self) -> Iterator[None]:
+        """Report the failure of a mandatory step so that the masters repeat it."""
+        try:
+            yield
+        except (CommitRefused, SpecError, OSError) as error:
+            raise StorageFailed(shown_url(str(error)), url=self._directory.url) from error
+
+
+class TableAttempt:
+    """The files of one attempt, at their final paths. Leaving the context discards them unless they were sealed."""
+
+    def __init__(self, job: TableJob, token: int) -> None:
+        self._job, self._token = job, token
+        self._writers: dict[str, OutputWriter] = {}
+        self._is_sealed = False
+
+    def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
+        assert not self._is_sealed and output == MAIN_OUTPUT, output
+        path = self._job.data_path(file_name, self._token)
+        self._writers[path] = OutputWriter(self._job.directory.open_new(path), file_name)
+        return self._writers[path]
+
+    def seal(self) -> list[OutputFile]:
+        for writer in self._writers.values():
+            writer.finish()
+        self._job.directory.sync_names(self._writers)
+        files = [writer.describe(MAIN_OUTPUT) for _, writer in sorted(self._writers.items())]
+        files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
+        self._job.check_gate()  # Cleanup may be over, in which case nobody else deletes the files.
+        self._is_sealed = True
+        failpoint("table.attempt.written")
+        return files
+
+    def discard(self) -> None:
+        for path, writer in self._writers.items():
+            with contextlib.suppress(OSError):
+                writer.abandon()
+            self._job.directory.delete(path)
+        if not self._job.directory.exists(self._job.gate):
+            self._job.directory.delete(self._job.listing_path(self._token))
+            self._job.directory.prune(self._job.staging)
+            self._job.directory.prune(self._job.data)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self._is_sealed:
+            with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
+                self.discard()
+
+
+def _check_job_is_new(job: TableJob, snapshot: Snapshot | None) -> None:
+    """Reject a job id that has been used for this table, on any cluster."""
+    outcome = snapshot.outcome(job.job) if snapshot else None
+    if outcome or job.directory.exists(job.manifest_path):
+        raise SpecError(f"job_id: job {job.job} was already {outcome or 'committed'} in {job.address}; use a new id")
+    if job.directory.exists(job.record_path):
+        fix = f"`jobrunner recover {shown_url(job.directory.url)}` finishes it"
+        raise SpecError(f"job_id: job {job.job} has an unfinished commit to {job.address}; {fix}")
+
+
+def _check_location(address: Address, location: str, request: OutputRequest, *, is_new: bool) -> None:
+    """Check that files can be written there, and that a new Delta table does not adopt a directory with other files."""
+    if is_local(location):
+        from jobrunner.commit.directory.checks import check_placement
+
+        if is_new:
+            check_placement(location, request.inputs)
+        elif not os.access(location, os.W_OK | os.X_OK):
+            raise SpecError(f"output: no permission to write in {location}")
+        names = sorted(os.listdir(location)) if is_new and os.path.lexists(location) else []
+    else:
+        from jobrunner.commit.object_store.checks import probe_location
+
+        found = probe_location(location, request.inputs)
+        if address.kind == "delta" and not found.create:
+            raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
+        names = [path.partition("/")[0] for path in open_directory(location).files("")] if is_new else []
+    foreign = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
+    if foreign and address.kind == "delta":  # A vacuum would delete them.
+        raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign[0]})")

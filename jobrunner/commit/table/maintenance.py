@@ -1,0 +1,233 @@
+"""`recover`, `gc`, `verify` and `open_output` for tables. They take the URL of the table's directory.
+
+The sentinels and manifests there name the catalog and the identifier of an Iceberg table.
+"""
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, cast
+
+from jobrunner.commit.manifest import Manifest
+from jobrunner.commit.reader import Output, VerifyReport, part_problems
+from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
+from jobrunner.commit.table.directory import TableDirectory, open_directory
+from jobrunner.commit.table.protocol import (
+    COMMITS,
+    STAGING,
+    TableJob,
+    TableManifest,
+    TableRecord,
+    check_table,
+    read_json,
+)
+from jobrunner.errors import CommitRefused, SpecError
+from jobrunner.formats.inputs import rows_of
+from jobrunner.formats.lakehouse.formats import (
+    Iceberg,
+    LakehouseFormat,
+    is_identifier,
+    load_snapshot,
+    open_table,
+    stored_address,
+)
+from jobrunner.formats.lakehouse.table import OVERWRITING, Address, table_errors
+from jobrunner.formats.registry import input_format
+from jobrunner.ids import JobId
+from jobrunner.spec.settings import OutputSection
+from jobrunner.storage.filesystem import open_filesystem, stat_input
+from jobrunner.storage.object_store import to_os_error
+from jobrunner.storage.urls import canonical_url, is_local, shown_url
+
+if TYPE_CHECKING:
+    from jobrunner.formats.lakehouse.scan import Scan
+
+
+def find_table(url: str) -> Address | None:
+    """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
+    if is_identifier(url) and not os.path.lexists(url):
+        with contextlib.suppress(SpecError):
+            address = Iceberg().address(url)
+            with table_errors("read", address):
+                return address if open_table(address).load() else None
+        return None
+    url = canonical_url(url)
+    if _is_directory(f"{url}/_delta_log"):
+        return Address("delta", url)
+    if not _is_directory(f"{url}/{STAGING.rpartition('/')[0]}"):
+        return None
+    directory = open_directory(url)
+    sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
+    found = stored_address(url) or next(filter(None, (read_json(directory, one, Address) for one in sentinels)), None)
+    return found if found is not None and found.kind == "iceberg" else Address("delta", url)
+
+
+def _is_directory(url: str) -> bool:
+    if is_local(url):
+        return os.path.isdir(url)
+    filesystem, path = open_filesystem(url)
+    try:
+        return bool(filesystem.isdir(path))
+    except Exception as error:  # Each library has its own exception types.
+        raise to_os_error(error, path) from error
+
+
+def location_of(url: str, format: object = None) -> str:
+    """Return the directory of the table that the user calls `url`. With `format`, it need not exist yet."""
+    table_format = _table_format(format)
+    if not is_identifier(url) or (table_format.kind == "delta" if table_format else os.path.lexists(url)):
+        return canonical_url(url)
+    address = (table_format or Iceberg()).address(url)
+    with table_errors("read", address):
+        snapshot = (table := open_table(address)).load()
+        return snapshot.location if snapshot else table.new_location()
+
+
+def _table_format(format: object) -> LakehouseFormat | None:
+    return None if format is None else cast(LakehouseFormat, input_format(format))
+
+
+class TableLocation:
+    """The files that jobs have left at a table. Implements OutputLocation."""
+
+    def __init__(self, url: str) -> None:
+        self._directory = open_directory(url)
+
+    def leftovers(self) -> list[Leftover]:
+        leftovers = []
+        for name in dict.fromkeys(path.split("/")[3] for path in self._directory.files(STAGING)):
+            job = self._job(JobId(name))
+            count = len(job.unlisted_files()) + len(self._directory.files(job.staging))
+            path = f"{shown_url(self._directory.url)}/{job.data}"
+            leftovers.append(Leftover(job.job, count, is_decided=not _obstacle(job, job.record()), path=path))
+        return leftovers
+
+    def delete(self, leftover: Leftover) -> None:
+        self._job(leftover.job).clean_up()
+
+    def discard(self, job: JobId) -> None:
+        if self._directory.files(f"{STAGING}/{job}") and self._job(job).record() is None:
+            self._job(job).clean_up()
+
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        if self._directory.files(f"{STAGING}/{job}") and not self._directory.files(self._job(job).data):
+            self.discard(job)
+
+    def recover(self) -> list[Recovered]:
+        return [self._recover(self._job(leftover.job)) for leftover in self.leftovers()]
+
+    def _recover(self, job: TableJob) -> Recovered:
+        url, stored = self._directory.url, job.record()
+        if not self._directory.exists(job.manifest_path):
+            if stored is None:
+                detail = f"{shown_url(url)}/{job.staging} has no COMMIT.json"
+                return Recovered(job.job, url, RecoveryOutcome.UNDECIDED, detail)
+            if self._directory.exists(job.gate):
+                job.prove_access()
+                try:
+                    if obstacle := _obstacle(job, stored):
+                        raise CommitRefused(obstacle, url=url)
+                    job.publish(stored.target, stored.record)
+                except CommitRefused as error:
+                    return Recovered(job.job, url, RecoveryOutcome.REFUSED, error.message)
+        job.clean_up()
+        is_published = self._directory.exists(job.manifest_path)
+        return Recovered(job.job, url, RecoveryOutcome.PUBLISHED if is_published else RecoveryOutcome.WITHDRAWN)
+
+    def _job(self, job: JobId) -> TableJob:
+        url = self._directory.url
+        address = read_json(self._directory, f"{STAGING}/{job}/SUBMITTED", Address) or find_table(url)
+        if address is None or address.kind == "delta":  # The table may be mounted at another path here.
+            address = Address("delta", url)
+        return TableJob(self._directory, address, job, OutputSection())
+
+
+def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
+    """Return why `recover` cannot publish a job, or "". `gc` may delete the job in that case."""
+    if stored is None or not job.directory.exists(job.gate):
+        return "it is not being published"
+    with table_errors("read", job.address):
+        snapshot = open_table(job.address).load()
+        if snapshot is not None and snapshot.outcome(job.job):
+            return ""
+        try:
+            check_table(stored.target, stored.layout, snapshot, job.directory.url)
+        except SpecError as error:
+            return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
+    if stored.target.mode in OVERWRITING and snapshot is not None and snapshot.version != stored.version:
+        return f"{job.address} has newer commits, which the job would overwrite; `jobrunner gc --delete` abandons it"
+    return ""
+
+
+class TableOutput(Output, frozen=True, kw_only=True):
+    """The rows of a table's snapshot, whichever jobs wrote them. `manifest` is that of the last job, if any."""
+
+    scan: "Scan"
+
+    @property
+    def columns(self) -> list[str] | None:
+        return list(self.scan.schema.names)
+
+    def __iter__(self) -> Iterator[Any]:
+        from jobrunner.formats.lakehouse.scan import read_scan
+
+        return (row for batch in read_scan(self.scan) for row in rows_of(batch))
+
+    def lines(self) -> Iterator[str]:
+        raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
+
+    def arrow(self, **options: Any) -> Any:
+        """Return a pyarrow.dataset.Dataset that holds all rows in memory."""
+        import pyarrow.dataset
+
+        from jobrunner.formats.lakehouse.scan import read_scan
+
+        return pyarrow.dataset.dataset(pyarrow.Table.from_batches(read_scan(self.scan), self.scan.schema), **options)
+
+
+def open_table_output(url: str, given: object = None) -> TableOutput | None:
+    """Open the table that a format or else `find_table` finds, or return None. Raises SpecError, OSError."""
+    format = _table_format(given)
+    address = format.address(url) if format else find_table(url)
+    if address is None:
+        return None
+    with table_errors("read", address):
+        snapshot = load_snapshot(address, format.pinned if format else None)
+        scan = snapshot.scan().select(format.columns if format else ())
+        manifests = _manifests(open_directory(snapshot.location), scan)
+    return TableOutput(
+        snapshot.location, manifests[-1] if manifests else Manifest(JobId(""), [], {}, [], "table"), scan=scan
+    )
+
+
+def _manifests(directory: TableDirectory, scan: "Scan") -> list[Manifest]:
+    """Return the manifests of the jobs that have files in a snapshot, in the order of their commits."""
+    jobs = {match[1] for file in scan.files if (match := re.search(r"/(j-\w{26})/(?!.*/j-\w{26}/)", file.url))}
+    found = filter(None, (read_json(directory, f"{COMMITS}/{job}.json", TableManifest) for job in sorted(jobs)))
+    return [one.manifest for one in sorted(found, key=lambda one: one.committed_ms)]
+
+
+def verify_table(url: str) -> VerifyReport:
+    """Check that the files of the current snapshot have their sizes, and those that jobs wrote their checksums."""
+    try:
+        output = open_table_output(url)
+    except SpecError as error:
+        return VerifyReport(url, problems=[error.message])
+    assert output is not None
+    scan, problems = output.scan, list[str]()
+    manifests = _manifests(open_directory(output.url), scan)
+    parts = {part.path: part for manifest in manifests for part in manifest.parts}
+    for file in scan.files:
+        if (start := file.url.rfind("/j-")) >= 0 and (
+            part := parts.get(file.url[start + 1 :]) or parts.get(f"data{file.url[start:]}")
+        ):
+            problems += part_problems(output.url, part, counts_lines=False)
+            continue
+        try:
+            if (size := stat_input(file.url).bytes) != file.bytes:
+                problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
+        except FileNotFoundError:
+            problems.append(f"{shown_url(file.url)} is missing")
+    records, size = sum(file.records for file in scan.files), sum(file.bytes for file in scan.files)
+    return VerifyReport(output.url, output.job or None, len(scan.files), records, size, problems)

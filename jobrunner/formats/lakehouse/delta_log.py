@@ -1,0 +1,273 @@
+"""Delta tables, through deltalake. A job's mark is an application transaction whose id is the job id.
+
+deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. `layout`
+therefore rejects every table whose rules go beyond types and nullability.
+"""
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NoReturn
+from urllib.parse import quote, unquote
+
+import pyarrow as pa
+from deltalake import DeltaTable, Schema
+from deltalake.exceptions import TableNotFoundError
+from deltalake.transaction import AddAction, CommitProperties, RemoveAction, Transaction, create_table_with_add_actions
+
+from jobrunner.errors import SpecError
+from jobrunner.files import RealFiles
+from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, pack_deletions, stored_as, stored_value
+from jobrunner.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
+from jobrunner.formats.lakehouse.table import (
+    Address,
+    DataFile,
+    Layout,
+    Mode,
+    Outcome,
+    PartitionField,
+    Snapshot,
+    Table,
+)
+from jobrunner.ids import JobId
+from jobrunner.storage.filesystem import open_filesystem
+from jobrunner.storage.urls import is_local, scheme_of
+
+LOG = "_delta_log"
+
+_MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
+_OUTCOME = "jobrunner.outcome"  # In the commit's info, for the table's history.
+_READER_FEATURES = {"columnMapping", "deletionVectors", "timestampNtz", "typeWidening", "v2Checkpoint",
+                    "vacuumProtocolCheck", "variantType"}  # fmt: skip
+# Features that need nothing from a writer of whole files, or whose use `layout` rejects.
+_WRITER_FEATURES = {"appendOnly", "changeDataFeed", "checkConstraints", "columnMapping", "deletionVectors",
+                    "generatedColumns", "invariants", "timestampNtz", "v2Checkpoint", "variantType"}  # fmt: skip
+_COLUMN_RULES = {
+    b"delta.invariants": "an invariant",
+    b"delta.generationExpression": "a generated value",
+    b"delta.identity.start": "an identity value",
+    b"__CHAR_VARCHAR_TYPE_STRING": "a maximum length",
+}
+_UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
+
+
+class DeltaLog(Table):
+    def __init__(self, address: Address) -> None:
+        super().__init__(address)
+        if re.search("%[0-9A-Fa-f]{2}" if is_local(address.name) else "[%?#]", address.name):
+            raise SpecError(f"{address} has a path that deltalake would misread as an escaped URL: rename it")
+
+    def load(self, version: int | None = None) -> Snapshot | None:
+        url = self.address.name
+        try:
+            table = DeltaTable(url, version, _storage_options(url))
+        except TableNotFoundError:
+            if is_local(url) and _has_unreadable_log(url):
+                raise
+            return None
+        return _DeltaSnapshot(self.address, table)
+
+    def new_location(self) -> str:
+        return self.address.name
+
+    def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+        columns = [field.column for field in layout.partition]
+        create_table_with_add_actions(
+            location, Schema.from_arrow(layout.schema), _additions(files, columns), "error", columns,
+            storage_options=_storage_options(location), commit_properties=_marked(job, outcome),
+        )  # fmt: skip
+        _sync_log(location, 0)
+
+
+class _DeltaSnapshot(Snapshot):
+    def __init__(self, address: Address, table: DeltaTable) -> None:
+        self.version, self.location = table.version(), address.name
+        self._address, self._table = address, table
+        self._schema = pa.schema(table.schema().to_arrow())
+        self._settings = table.metadata().configuration
+        self._mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
+        self._partition = table.metadata().partition_columns
+
+    def scan(self) -> Scan:
+        if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
+            raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")
+        actions = self._actions()
+        vectors = self._deletion_vectors() if any(action["has_deletions"] for action in actions) else {}
+        root, files = unquote(self._table.table_uri).rstrip("/"), []
+        for action in actions:
+            path = unquote(action["path"])
+            is_absolute = bool(re.match(r"[a-z][a-z0-9+.-]*:/", action["path"]))
+            vector = vectors.get(path if is_absolute else f"{root}/{path}", b"")
+            if action["has_deletions"] and not vector:
+                raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
+            url = re.sub("^file:(//)?", "", path) if is_absolute else f"{self.location}/{path}"
+            constants = dict(zip(self._partition, action["partition"], strict=True))
+            files.append(ScanFile(url, action["size_bytes"], action["num_records"] or 0, constants, vector))
+        return make_scan([rebuild(field, self._stored_as) for field in self._schema], files)
+
+    def _stored_as(self, field: pa.Field) -> pa.Field:
+        metadata = field.metadata or {}
+        physical = metadata.get(b"delta.columnMapping.physicalName")
+        if self._mapping == "none" or physical is None:
+            return stored_as(field, [field.name])
+        if self._mapping == "id":
+            return stored_as(field, None, int(metadata[b"delta.columnMapping.id"]))
+        return stored_as(field, [physical.decode()])
+
+    def _actions(self) -> list[dict[str, Any]]:
+        """Return the live files, with `partition` as a tuple of `stored_value`s."""
+        table = pa.table(self._table.get_add_actions())
+        actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
+        values = [table["partition"].combine_chunks().field(name) for name in self._partition] if actions else []
+        vectors = table["deletion_vector"].is_valid().to_pylist() if "deletion_vector" in table.schema.names else None
+        for number, action in enumerate(actions):
+            action["partition"] = tuple(stored_value(column[number]) for column in values)
+            action["has_deletions"] = bool(vectors and vectors[number])
+        return actions
+
+    def _deletion_vectors(self) -> dict[str, bytes]:
+        vectors = {}
+        for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
+            for path, is_kept in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
+                vectors[unquote(path)] = pack_deletions(is_kept.values.to_numpy(zero_copy_only=False))
+        return vectors
+
+    def layout(self, mode: Mode) -> Layout:
+        protocol = self._table.protocol()
+        if unknown := set(protocol.writer_features or ()) - _WRITER_FEATURES:
+            self._refuse(f"needs the writer feature {min(unknown)}")
+        if self._mapping != "none":
+            self._refuse("uses column mapping")
+        if protocol.min_writer_version == 6:
+            self._refuse("needs writer version 6 (identity columns)")
+        for name in sorted(self._settings):
+            if name.lower().startswith("delta.constraints."):
+                self._refuse(f"has the CHECK constraint {name.split('.', 2)[2]}")
+        for path, field in walk(list(self._schema)):
+            for key in _COLUMN_RULES.keys() & (field.metadata or {}).keys():
+                self._refuse(f"has {_COLUMN_RULES[key]} in column {path}")
+        if mode.startswith("overwrite") and self._settings.get("delta.appendOnly", "").lower() == "true":
+            raise SpecError(f"mode: found {mode}, allowed: append, because {self._address} has delta.appendOnly")
+        if mode == "overwrite":
+            self._check_removable(self._actions())
+        partition = tuple(map(PartitionField, self._partition))
+        return Layout(encode_schema(with_only_ids(self._schema)), partition, str(self._table.metadata().id))
+
+    def _refuse(self, reason: str) -> NoReturn:
+        raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: write to another table and merge it")
+
+    def _check_removable(self, actions: Sequence[dict[str, Any]]) -> None:
+        """Reject files that would stay in the table, because deltalake would remove them under another spelling."""
+        for action in actions:
+            path = action["path"]
+            if quote(unquote(path), _UNESCAPED) != path or "//" in path:
+                raise SpecError(
+                    f"{self._address} lists the file {path} in a spelling that deltalake cannot remove: overwrite it "
+                    "with the engine that wrote it, or use mode append"
+                )
+
+    def outcome(self, job: JobId) -> Outcome | None:
+        mark = self._table.transaction_version(job)
+        if mark is None:
+            return None
+        _sync_log(self.location, self.version)  # Its writer may have died before it could.
+        return "committed" if mark else "aborted"
+
+    def is_placeholder(self) -> bool:
+        return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
+
+    def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+        actions = [*_additions(files, self._partition)]
+        self._table.create_write_transaction(
+            [*actions, *(self._removals(files) if mode == "overwrite_partitions" else ())],
+            "overwrite" if mode == "overwrite" else "append",
+            self._table.schema(),
+            self._partition,
+            commit_properties=_marked(job, outcome),
+        )
+        _sync_log(self.location, self.version + 1)
+
+    def _removals(self, files: Sequence[DataFile]) -> list[RemoveAction]:
+        """Return the actions that remove the old files of the partitions that `files` belong to."""
+        written = {tuple(stored_value(pa.scalar(value)) for value in file.partition): file for file in files}
+        old = [action for action in self._actions() if action["partition"] in written]
+        self._check_removable(old)
+        if marked := [action["path"] for action in old if action["has_deletions"]]:
+            raise SpecError(
+                f"{self._address} has a deletion vector for {marked[0]}, so deltalake cannot remove that file alone: "
+                "purge the deletion vectors, or use mode overwrite"
+            )
+        now_ms = time.time_ns() // 1_000_000
+        return [
+            RemoveAction(
+                unquote(action["path"]), True, now_ms, action["size_bytes"],
+                _partition_values(written[action["partition"]], self._partition),
+            )
+            for action in old
+        ]  # fmt: skip
+
+
+def _marked(job: JobId, outcome: Outcome) -> CommitProperties:
+    """Return the properties of a commit without retries. The mark has no timestamp, so it never expires."""
+    info = {"jobrunner.job": job, _OUTCOME: outcome}
+    return CommitProperties(info, max_commit_retries=0, app_transactions=[Transaction(job, _MARKS[outcome])])
+
+
+def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAction]:
+    """Return the actions that add the files. Statistics for only some columns would make filters lose rows."""
+    now_ms = time.time_ns() // 1_000_000
+    return [
+        AddAction(
+            file.path, file.bytes, _partition_values(file, columns), now_ms, True,
+            f'{{"numRecords":{file.footer.num_rows}}}',
+        )
+        for file in files
+    ]  # fmt: skip
+
+
+def _partition_values(file: DataFile, columns: Sequence[str]) -> dict[str, str | None]:
+    return {name: None if value is None else str(value) for name, value in zip(columns, file.partition, strict=True)}
+
+
+def _has_unreadable_log(path: str) -> bool:
+    """Return True if a local log cannot be listed, which deltalake reports as a missing table."""
+    try:
+        os.listdir(os.path.join(path, LOG))
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError:
+        return True
+    return False
+
+
+def _sync_log(location: str, version: int) -> None:
+    """Make a local commit durable, which deltalake does not do."""
+    if is_local(location):
+        log, files = os.path.join(location, LOG), RealFiles(waits=False)
+        with suppress(FileNotFoundError), open(os.path.join(log, f"{version:020d}.json"), "rb") as file:
+            os.fsync(file.fileno())
+        files.sync_dir(log)
+        files.sync_dir(location)
+
+
+def _storage_options(url: str) -> dict[str, str]:
+    """Return this host's fsspec options for S3 in deltalake's terms. It reads the standard variables by itself."""
+    if scheme_of(url) != "s3":
+        return {}
+    filesystem, _ = open_filesystem(url)
+    given = {**filesystem.storage_options, **filesystem.client_kwargs}
+    endpoint = filesystem.s3.meta.endpoint_url
+    is_aws = endpoint.endswith(".amazonaws.com")  # The client's endpoint may then be that of another region.
+    options = {
+        "aws_access_key_id": filesystem.key or given.get("aws_access_key_id"),
+        "aws_secret_access_key": filesystem.secret or given.get("aws_secret_access_key"),
+        "aws_session_token": filesystem.token or given.get("aws_session_token"),
+        "aws_region": given.get("region_name") if is_aws else filesystem.s3.meta.region_name,
+        "aws_profile": given.get("profile"),
+        "aws_skip_signature": filesystem.anon and "true",
+        "aws_endpoint_url": not is_aws and endpoint,
+        "aws_allow_http": endpoint.startswith("http://") and "true",
+    }
+    return {name: value for name, value in options.items() if value}

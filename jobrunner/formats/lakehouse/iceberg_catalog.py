@@ -1,0 +1,305 @@
+"""Iceberg tables, through pyiceberg. A job's mark is a table property, which outlives the job's snapshot.
+
+Every commit adds a snapshot, even if it has no files: a change of properties alone conflicts with no other commit.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import date
+from decimal import Decimal
+from functools import cached_property
+from typing import Any
+from uuid import UUID
+
+import pyarrow as pa
+from pyiceberg import manifest
+from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.exceptions import NamespaceAlreadyExistsError, NoSuchNamespaceError, NoSuchTableError
+from pyiceberg.expressions import AlwaysTrue
+from pyiceberg.io import pyarrow as arrow_io
+from pyiceberg.partitioning import PartitionField as IcebergPartitionField
+from pyiceberg.partitioning import PartitionSpec
+from pyiceberg.schema import Schema
+from pyiceberg.table import Table as IcebergTable
+from pyiceberg.table import Transaction
+from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
+from pyiceberg.typedef import Record
+from pyiceberg.types import LongType, NestedField
+from pyiceberg.utils.config import Config
+from pyiceberg.utils.datetime import date_to_days
+
+from jobrunner.errors import SpecError
+from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO, url_of
+from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
+from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, with_only_ids
+from jobrunner.formats.lakehouse.table import (
+    OVERWRITING,
+    DataFile,
+    Layout,
+    Mode,
+    Outcome,
+    PartitionField,
+    Snapshot,
+    Table,
+)
+from jobrunner.ids import JobId
+from jobrunner.storage.urls import canonical_url, is_local, shown_url
+
+DEFAULT_WAREHOUSE = "warehouse"
+RETRIES = "commit.retry.num-retries"
+
+_CATALOG_FILE = "catalog.db"
+_MARK = "jobrunner.job."  # Followed by the job id.
+_OUTCOME = "jobrunner.outcome"  # In the snapshot's summary, for the table's history.
+_COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
+
+
+def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
+    """Return the name and the properties with which any host finds the catalog that the user means. Raises SpecError.
+
+    Properties that may be secret stay in pyiceberg's configuration, which each host reads for itself.
+    """
+    config = Config()
+    name = config.get_default_catalog_name()
+    if catalog is None:
+        catalog = name if config.get_catalog_config(name) else f"./{DEFAULT_WAREHOUSE}"
+    if not isinstance(catalog, str):
+        properties = {"name": name, **catalog}
+    elif not is_local(catalog):
+        properties = {"name": name, "uri": catalog}
+    elif "/" in catalog:
+        properties = {"name": "default", "uri": f"sqlite:///{os.path.join(canonical_url(catalog), _CATALOG_FILE)}"}
+    elif (configured := config.get_catalog_config(catalog)) is not None:
+        values = {key: str(configured[key]) for key in _COPIED if key in configured}
+        properties = {"name": catalog} | {key: value for key, value in values.items() if shown_url(value) == value}
+    else:
+        names = "".join(f"{one}, " for one in config.get_known_catalogs())
+        raise SpecError(
+            f"catalog: found {catalog!r}, allowed: {names}a name in .pyiceberg.yaml, a URI, or a directory such as "
+            f"./{catalog}"
+        )
+    return _with_absolute_paths(properties)
+
+
+def _with_absolute_paths(properties: dict[str, str]) -> dict[str, str]:
+    if (uri := properties.get("uri", "")).startswith("sqlite"):
+        scheme, _, rest = uri.partition(":///")
+        path, mark, query = rest.partition("?")
+        if path in ("", ":memory:"):
+            raise SpecError(f"catalog: found {uri}, allowed: a SQLite catalog in a file, which workers can open")
+        path = os.path.realpath(path)
+        properties = {"warehouse": os.path.dirname(path), **properties}
+        properties |= {"type": "sql", "uri": f"{scheme}:///{path}{mark}{query}"}
+    if properties.get("type") == "sql" and is_local(warehouse := properties.get("warehouse", "://")):
+        properties["warehouse"] = _location_of(canonical_url(url_of(warehouse)))
+    return properties
+
+
+def _location_of(url: str) -> str:
+    return f"file://{url}" if is_local(url) else url
+
+
+class IcebergCatalog(Table):
+    @cached_property
+    def _catalog(self) -> Catalog:
+        properties = dict(self.address.catalog)
+        name = properties.pop("name")
+        configured = (Config().get_catalog_config(name) or {}).get("uri")
+        if configured and not self.address.catalog_file and properties.get("uri", configured) != configured:
+            raise SpecError(  # pyiceberg would send the credentials of one to the other.
+                f"the catalog {name} is at {shown_url(str(configured))} in this host's pyiceberg configuration, not at "
+                f"{properties['uri']}: use another name"
+            )
+        properties["py-io-impl"] = f"{StorageFileIO.__module__}.{StorageFileIO.__name__}"
+        return load_catalog(name, **properties)
+
+    def _has_catalog(self) -> bool:
+        """Return False for a SQLite catalog that does not exist yet, which connecting would create."""
+        return not self.address.catalog_file or os.path.lexists(self.address.catalog_file)
+
+    def load(self, version: int | None = None) -> Snapshot | None:
+        if not self._has_catalog():
+            return None
+        try:
+            return _IcebergSnapshot(self, self._catalog.load_table(self.address.name), version)
+        except (NoSuchTableError, NoSuchNamespaceError):
+            return None
+
+    def new_location(self) -> str:
+        namespace, _, name = self.address.name.rpartition(".")
+        if self._has_catalog() and self._catalog.namespace_exists(namespace):
+            staged = self._catalog.create_table_transaction(self.address.name, Schema(NestedField(1, "a", LongType())))
+            return canonical_url(url_of(staged.table_metadata.location))
+        if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
+            raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
+        return canonical_url(f"{url_of(self.address.catalog['warehouse']).rstrip('/')}/{namespace}/{name}")
+
+    def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+        if not self._catalog.namespace_exists(namespace := self.address.name.rpartition(".")[0]):
+            with contextlib.suppress(NamespaceAlreadyExistsError):
+                self._catalog.create_namespace(namespace)
+        schema = arrow_io.pyarrow_to_schema(layout.schema)
+        fields = [
+            IcebergPartitionField(
+                schema.find_field(field.column).field_id, 1_000 + number, parse_transform(field.transform), field.name
+            )
+            for number, field in enumerate(layout.partition)
+        ]
+        transaction = self._catalog.create_table_transaction(
+            self.address.name, schema, _location_of(location), PartitionSpec(*fields)
+        )
+        if reason := mismatch(list(layout.schema), list(_arrow_schema(transaction.table_metadata.schema()))):
+            raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
+        _commit(transaction, job, outcome, files, [])
+
+
+class _IcebergSnapshot(Snapshot):
+    def __init__(self, owner: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
+        self._address, self._table, self._pinned = owner.address, table, version
+        self._snapshot = table.current_snapshot() if version is None else table.snapshot_by_id(version)
+        if version is not None and self._snapshot is None:
+            latest = ", ".join(str(one.snapshot_id) for one in table.snapshots()[-5:]) or "none"
+            raise SpecError(f"snapshot: found {version}, allowed: a snapshot of {self._address} (the latest: {latest})")
+        self.version = self._snapshot.snapshot_id if self._snapshot else -1
+        self.location = canonical_url(url_of(table.location()))
+
+    def _live_files(self, content: manifest.ManifestContent) -> Iterator[manifest.DataFile]:
+        for listed in self._snapshot.manifests(self._table.io) if self._snapshot else ():
+            if listed.content == content:
+                yield from (entry.data_file for entry in listed.fetch_manifest_entry(self._table.io))
+
+    def scan(self) -> Scan:
+        for file in self._live_files(manifest.ManifestContent.DELETES):
+            is_equality = file.content == manifest.DataFileContent.EQUALITY_DELETES
+            if is_equality or file.file_format != manifest.FileFormat.PARQUET:
+                kind = "equality deletes" if is_equality else f"deletes in {file.file_format.name.title()} files"
+                raise SpecError(f"{self._address} has {kind}, which jobrunner cannot apply: compact the table first")
+        scan = self._table.scan(snapshot_id=self._pinned)
+        schema, mapping = scan.projection(), self._table.name_mapping()
+        for number in sorted(schema.field_ids):
+            if schema.find_field(number).initial_default is not None:
+                column = schema.find_column_name(number)
+                raise SpecError(f"{self._address} has a default value for {column}, which jobrunner cannot apply")
+        names = None if mapping is None else dict(_mapped_names(mapping.root))
+
+        def change(field: pa.Field) -> pa.Field:
+            number = int(field_id(field) or 0)
+            return stored_as(field, None if names is None else names.get(number, []), number)
+
+        files = [self._scan_file(task.file, task.delete_files, schema) for task in scan.plan_files()]
+        return make_scan([rebuild(field, change) for field in schema.as_arrow()], files)
+
+    def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
+        if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:
+            kind = "encrypted" if file.key_metadata else file.file_format.name
+            raise SpecError(f"{self._address} has the {kind} file {file.file_path}; jobrunner reads only plain Parquet")
+        # Files that were imported from Hive lack their partition columns.
+        columns = {field.field_id: field.name for field in schema.fields}
+        constants = {
+            columns[field.source_id]: _stored_value(file.partition[number])
+            for number, field in enumerate(self._table.specs()[file.spec_id].fields)
+            if isinstance(field.transform, IdentityTransform) and field.source_id in columns
+        }
+        return ScanFile(
+            url_of(file.file_path), file.file_size_in_bytes, file.record_count, defaults=constants,
+            position_deletes=tuple(sorted(url_of(one.file_path) for one in deletes)),
+            listed_as=file.file_path if deletes else "",
+        )  # fmt: skip
+
+    def layout(self, mode: Mode) -> Layout:
+        table = self._table
+        if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
+            raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
+        columns, partition = {field.field_id: field.name for field in table.schema().fields}, []
+        for field in table.spec().fields:
+            if field.source_id not in columns or isinstance(field.transform, UnknownTransform):
+                what = "a nested or dropped column" if field.source_id not in columns else "an unknown transform"
+                raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
+            partition.append(PartitionField(columns[field.source_id], str(field.transform)))
+        specs = (file.spec_id for file in self._live_files(manifest.ManifestContent.DATA))
+        if mode == "overwrite_partitions" and len(table.specs()) > 1 and set(specs) - {table.spec().spec_id}:
+            raise SpecError(
+                f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
+                "rewrite those files, or use mode overwrite"
+            )
+        return Layout(encode_schema(_arrow_schema(table.schema())), tuple(partition), str(table.metadata.table_uuid))
+
+    def outcome(self, job: JobId) -> Outcome | None:
+        mark = self._table.properties.get(_MARK + job)
+        return None if mark is None else "aborted" if mark == "aborted" else "committed"
+
+    def is_placeholder(self) -> bool:
+        summaries = [snapshot.summary for snapshot in self._table.snapshots()]
+        return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
+
+    def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+        old = list(self._live_files(manifest.ManifestContent.DATA)) if mode in OVERWRITING else []
+        if mode == "overwrite_partitions":
+            written = {_partition_record(file) for file in files}
+            old = [file for file in old if file.partition in written]
+        self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
+        _commit(self._table.transaction(), job, outcome, files, old)
+
+
+def _commit(
+    transaction: Transaction, job: JobId, outcome: Outcome, files: Sequence[DataFile], old: list[manifest.DataFile]
+) -> None:
+    added = list(_data_files(transaction.table_metadata, files))
+    update = transaction.update_snapshot({"jobrunner.job": job, _OUTCOME: outcome})
+    with update.overwrite() if old else update.fast_append() as snapshot:
+        if old:
+            snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search. Only `old` is deleted.
+        for file in old:
+            snapshot.delete_data_file(file)
+        for file in added:
+            snapshot.append_data_file(file)
+    transaction.set_properties({_MARK + job: outcome})
+    transaction.commit_transaction()
+
+
+def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:
+    """Describe the files. Their partitions are given, because `add_files` would guess them from statistics."""
+    plan = arrow_io.compute_statistics_plan(metadata.schema(), metadata.properties)
+    ids = arrow_io.parquet_path_to_id_mapping(metadata.schema())
+    for file in files:
+        statistics = arrow_io.data_file_statistics_from_parquet_metadata(file.footer, plan, ids)
+        for path in _unbounded_columns(file.footer):
+            statistics.column_aggregates.pop(ids[path], None)
+        yield manifest.DataFile.from_args(
+            content=manifest.DataFileContent.DATA, file_path=f"{metadata.location.rstrip('/')}/{file.path}",
+            file_format=manifest.FileFormat.PARQUET, partition=_partition_record(file), file_size_in_bytes=file.bytes,
+            spec_id=metadata.default_spec_id, **statistics.to_serialized_dict(),
+        )  # fmt: skip
+
+
+def _unbounded_columns(footer: Any) -> Iterator[str]:
+    """Yield the columns for which a row group has values but no bounds, as Parquet omits those of long strings.
+
+    pyiceberg would take the bounds of the other row groups for those of the file, and filters would skip it.
+    """
+    for group in map(footer.row_group, range(footer.num_row_groups)):
+        for column in map(group.column, range(group.num_columns)):
+            found = column.statistics
+            if found is not None and found.num_values and not found.has_min_max:
+                yield column.path_in_schema
+
+
+def _partition_record(file: DataFile) -> Record:
+    return Record(*(date_to_days(value) if isinstance(value, date) else value for value in file.partition))
+
+
+def _arrow_schema(schema: Schema) -> pa.Schema:
+    return with_only_ids(schema.as_arrow())
+
+
+def _stored_value(value: Any) -> Any:
+    """Like `scan.stored_value`, for a value in a manifest."""
+    return str(value) if isinstance(value, Decimal) else value.bytes if isinstance(value, UUID) else value
+
+
+def _mapped_names(fields: Sequence[Any]) -> Iterator[tuple[int, list[str]]]:
+    for field in fields:
+        yield field.field_id, list(field.names)
+        yield from _mapped_names(field.fields)

@@ -1,0 +1,265 @@
+"""Reading the Parquet files of a snapshot: splits, deleted rows, and columns that were renamed, added or widened.
+
+A split holds everything about its files, so tasks do not consult the table again and all read the same snapshot.
+"""
+
+import builtins
+import io
+import json
+import zlib
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from itertools import accumulate
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.inputs import InputSplit
+from jobrunner.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
+from jobrunner.storage.filesystem import open_input
+from jobrunner.storage.urls import shown_url
+
+_NAMES = b"names"
+_BATCH_ROWS = 1 << 16
+_OPEN_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
+
+
+class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A data file, and what the table's metadata adds to its content."""
+
+    url: str
+    bytes: int
+    records: int  # Including deleted rows. It is 0 if the table does not record it.
+    constants: dict[str, Any] = {}  # Delta's partition values by column: see `stored_value`.
+    deletion_vector: builtins.bytes = b""  # Delta: see `pack_deletions`.
+    defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
+    position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
+    listed_as: str = ""  # The path by which those files refer to this one.
+
+
+class Scan(msgspec.Struct, frozen=True):
+    """The files of a snapshot. Each field of the schema says how to find it in a file: see `stored_as`."""
+
+    encoded_schema: bytes
+    files: list[ScanFile]
+
+    @property
+    def stored_schema(self) -> pa.Schema:
+        return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
+
+    @property
+    def schema(self) -> pa.Schema:
+        """The schema of the rows."""
+        return pa.schema(map(_plain, self.stored_schema))
+
+    def select(self, columns: Sequence[str]) -> "Scan":
+        """Return a scan of some columns, or of all if `columns` is empty. Raises SpecError."""
+        schema = self.stored_schema
+        if missing := [name for name in columns if name not in schema.names]:
+            raise SpecError(f"columns: found {missing[0]!r}, allowed: {', '.join(schema.names)}")
+        return Scan(encode_schema(pa.schema(map(schema.field, columns))), self.files) if columns else self
+
+
+class _Split(msgspec.Struct, frozen=True):
+    scan: Scan
+    shard: int = 0  # Several splits share a large file. Each reads a range of its row groups.
+    shards: int = 1
+    cuts_groups: bool = False  # If the file has fewer row groups than shards, each reads a range of its rows.
+
+
+def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile]) -> Scan:
+    """Return a scan whose order does not depend on the order in which the library listed the files."""
+    return Scan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url))
+
+
+def stored_as(field: pa.Field, names: Sequence[str] | None, number: int | None = None) -> pa.Field:
+    """Annotate a field with its id, if any, and its possible names in files without ids. None rejects such files."""
+    metadata = {_NAMES: json.dumps(names)} | ({} if number is None else {FIELD_ID: str(number)})
+    return pa.field(field.name, field.type, metadata=metadata)
+
+
+def stored_value(value: pa.Scalar) -> Any:
+    """Return a partition value as msgpack can store it: dates and times as integers, and decimals as text."""
+    if pa.types.is_temporal(value.type):
+        return value.value
+    return str(value.as_py()) if value.is_valid and pa.types.is_decimal(value.type) else value.as_py()
+
+
+def pack_deletions(is_kept: np.ndarray[Any, Any]) -> bytes:
+    """Return a compressed bitmap of the deleted rows. Rows after its end are kept."""
+    return zlib.compress(np.packbits(~is_kept).tobytes())
+
+
+# --- in the submitter ------------------------------------------------------------------------------------------------
+
+
+def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iterator[InputSplit]:
+    """Divide large files and combine small ones, into splits of `split_bytes` or else into about `tasks` splits.
+
+    A split is named after its first file and `name`, the snapshot.
+    """
+    open_bytes = 0 if tasks else _OPEN_BYTES
+    if tasks:
+        split_bytes = max(1, -(-sum(file.bytes for file in scan.files) // tasks))
+
+    def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
+        data = msgspec.msgpack.encode(_Split(Scan(scan.encoded_schema, files), shard, shards, bool(tasks)))
+        more = f" and {len(files) - 1} more" if len(files) > 1 else f", {shard + 1} of {shards}" if shards > 1 else ""
+        return InputSplit(f"{files[0].url}{more} ({name})", data)
+
+    group: list[ScanFile] = []
+    filled = 0
+    for file in scan.files:
+        if group and filled + file.bytes > split_bytes:
+            yield split(group)
+            group, filled = [], 0
+        if (shards := round(file.bytes / split_bytes)) > 1:
+            yield from (split([file], shard, shards) for shard in range(shards))
+        else:
+            group.append(file)
+            filled += max(file.bytes, open_bytes)
+    if group:
+        yield split(group)
+
+
+# --- in a task -------------------------------------------------------------------------------------------------------
+
+
+def read_split(data: bytes) -> Iterator[pa.RecordBatch]:
+    return _read(msgspec.msgpack.decode(data, type=_Split))
+
+
+def read_scan(scan: Scan) -> Iterator[pa.RecordBatch]:
+    """Yield the rows that are not deleted, with the scan's schema. Raises BadInput, OSError."""
+    return _read(_Split(scan))
+
+
+def _read(split: _Split) -> Iterator[pa.RecordBatch]:
+    fields = list(split.scan.stored_schema)
+    for file in split.scan.files:
+        try:
+            yield from _read_file(file, fields, split)
+        except FileNotFoundError as error:
+            error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
+            raise
+        except (pa.ArrowException, ValueError, OSError) as error:
+            if isinstance(error, OSError) and error.errno is not None:
+                raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
+            raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
+
+
+def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterator[pa.RecordBatch]:
+    deleted, schema = _deleted_rows(file), pa.schema(map(_plain, fields))
+    with _open(file.url) as stream:
+        source = pq.ParquetFile(stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
+        footer, stored = source.metadata, list(source.schema_arrow)
+        if file.records not in (0, footer.num_rows):
+            raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
+        found = [None if field.name in file.constants else _find(field, stored) for field in fields]
+        names = [None if number is None else stored[number].name for number in found]
+        constants = file.defaults | file.constants
+        for row, batch in _batches(source, [name for name in names if name is not None], split):
+            columns = [
+                _constant(constants.get(field.name), kind, len(batch)) if name is None else _conform(batch[name], field)
+                for field, kind, name in zip(fields, schema.types, names, strict=True)
+            ]
+            yield _without(pa.RecordBatch.from_arrays(columns, schema=schema), deleted, row)
+
+
+def _batches(source: pq.ParquetFile, columns: list[str], split: _Split) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Yield the batches of a file that belong to a split, each with the position of its first row."""
+    groups = source.metadata.num_row_groups
+    starts = [0, *accumulate(source.metadata.row_group(group).num_rows for group in range(groups))]
+    if split.cuts_groups and groups < split.shards:
+        first, end = (starts[-1] * shard // split.shards for shard in (split.shard, split.shard + 1))
+    else:
+        first, end = (starts[groups * shard // split.shards] for shard in (split.shard, split.shard + 1))
+    for group, row in enumerate(starts[:-1]):
+        if row < end and starts[group + 1] > first:
+            for batch in source.iter_batches(_BATCH_ROWS, [group], columns, use_threads=False):
+                if (start := max(row, first)) < (stop := min(row + len(batch), end)):
+                    yield start, batch.slice(start - row, stop - start)
+                if (row := row + len(batch)) >= end:
+                    break
+
+
+def _open(url: str) -> Any:
+    return io.BufferedReader(open_input(url))  # Arrow does not repeat a short read.
+
+
+def _deleted_rows(file: ScanFile) -> np.ndarray[Any, Any]:
+    """Return the positions of a file's deleted rows, in ascending order."""
+    if file.deletion_vector:
+        return np.flatnonzero(np.unpackbits(np.frombuffer(zlib.decompress(file.deletion_vector), np.uint8)))
+    positions = [np.empty(0, np.int64)]
+    for url in file.position_deletes:
+        import pyarrow.compute as pc
+
+        with _open(url) as stream:
+            for batch in pq.ParquetFile(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
+                positions.append(batch["pos"].filter(pc.equal(batch["file_path"], file.listed_as)).to_numpy())
+    return np.sort(np.concatenate(positions))
+
+
+def _without(batch: pa.RecordBatch, deleted: np.ndarray[Any, Any], first_row: int) -> pa.RecordBatch:
+    start, end = np.searchsorted(deleted, [first_row, first_row + len(batch)])
+    if start == end:
+        return batch
+    is_kept = np.ones(len(batch), bool)
+    is_kept[deleted[start:end] - first_row] = False
+    return batch.filter(pa.array(is_kept))
+
+
+def _plain(field: pa.Field) -> pa.Field:
+    return rebuild(field, lambda one: pa.field(one.name, one.type))
+
+
+def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
+    if value is None:
+        return pa.nulls(rows, kind)
+    if isinstance(kind, pa.BaseExtensionType):
+        return pa.ExtensionArray.from_storage(kind, _constant(value, kind.storage_type, rows))
+    return pa.repeat(pa.scalar(Decimal(value) if pa.types.is_decimal(kind) else value, kind), rows)
+
+
+def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
+    """Return the index of a table's field among the fields of a file, or None if it was added after the file."""
+    ids, names = [field_id(one) for one in stored], json.loads(field.metadata[_NAMES])
+    if field_id(field) and any(ids):
+        return ids.index(field_id(field)) if field_id(field) in ids else None
+    if names is None:
+        raise ValueError("it has no field ids, and the table does not map its column names")
+    for spell in (str, str.lower):
+        for number, one in enumerate(stored):
+            if spell(one.name) in map(spell, names):
+                return number
+    return None
+
+
+def _conform(array: pa.Array, field: pa.Field) -> pa.Array:
+    """Convert a file's column to the table's type. Raises ValueError or ArrowException if that would alter a value."""
+    kind, inner, found = _plain(field).type, children(field.type), array.type
+    if pa.types.is_null(found):
+        return pa.nulls(len(array), kind)
+    if not inner:
+        return array if found == kind else array.cast(kind)
+    if pa.types.is_struct(kind) and pa.types.is_struct(found):
+        numbers = [_find(child, children(found)) for child in inner]
+        columns = [
+            pa.nulls(len(array), _plain(child).type) if number is None else _conform(array.field(number), child)
+            for child, number in zip(inner, numbers, strict=True)
+        ]
+        return pa.StructArray.from_arrays(columns, fields=list(kind), mask=array.is_null())
+    if pa.types.is_map(kind) and pa.types.is_map(found):
+        columns = [_conform(array.values.field(number), child) for number, child in enumerate(inner)]
+        values = pa.StructArray.from_arrays(columns, fields=children(kind))
+    elif pa.types.is_list(kind) and hasattr(found, "value_field"):
+        array = array.cast(pa.list_(found.value_field))
+        values = _conform(array.values, inner[0])
+    else:
+        raise ValueError(f"column {field.name} has the type {found}, but the table has {kind}")
+    return pa.Array.from_buffers(kind, len(array), array.buffers()[:2], offset=array.offset, children=[values])

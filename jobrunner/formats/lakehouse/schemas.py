@@ -1,0 +1,147 @@
+"""The Arrow types that Delta and Iceberg can store, and the field ids with which Iceberg identifies columns.
+
+A parameter `format` is "delta" or "iceberg".
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
+
+import pyarrow as pa
+
+FIELD_ID = b"PARQUET:field_id"
+
+_WIDER = {
+    pa.large_string(): pa.string(), pa.string_view(): pa.string(), pa.large_binary(): pa.binary(),
+    pa.binary_view(): pa.binary(), pa.uint8(): pa.int16(), pa.uint16(): pa.int32(), pa.uint32(): pa.int64(),
+    pa.uint64(): pa.decimal128(20, 0), pa.float16(): pa.float32(), pa.date64(): pa.date32(),
+}  # fmt: skip
+_IN_BOTH = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
+_DIGITS_MAX = 38
+
+
+def encode_schema(schema: pa.Schema) -> bytes:
+    return bytes(schema.remove_metadata().serialize())
+
+
+def children(kind: pa.DataType) -> list[pa.Field]:
+    """Return the fields of a struct, the element of a list, or the key and value of a map."""
+    if pa.types.is_map(kind):
+        return [kind.key_field, kind.item_field]
+    return [kind.field(number) for number in range(kind.num_fields)]
+
+
+def with_children(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
+    """Return a type with other `children`. Every kind of list becomes a plain one, and strings get 32-bit offsets."""
+    if pa.types.is_map(kind):
+        return pa.map_(fields[0].with_name("key").with_nullable(False), fields[1].with_name("value"))
+    if pa.types.is_struct(kind):
+        return pa.struct(fields)
+    if fields:
+        return pa.list_(fields[0].with_name("element"))
+    return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(kind, kind)
+
+
+def rebuild(field: pa.Field, change: Callable[[pa.Field], pa.Field]) -> pa.Field:
+    """Apply `change` to a field and all fields in it, from the inside out."""
+    inner = [rebuild(child, change) for child in children(field.type)]
+    return change(field.with_type(with_children(field.type, inner)))
+
+
+def walk(fields: Sequence[pa.Field], prefix: str = "") -> Iterator[tuple[str, pa.Field]]:
+    """Yield the fields at all depths, with their dotted paths."""
+    for field in fields:
+        yield prefix + field.name, field
+        yield from walk(children(field.type), f"{prefix}{field.name}.")
+
+
+def field_id(field: pa.Field) -> bytes | None:
+    return (field.metadata or {}).get(FIELD_ID)
+
+
+def with_only_ids(schema: pa.Schema) -> pa.Schema:
+    """Return a library's schema with plain types, and without any metadata other than field ids."""
+
+    def change(field: pa.Field) -> pa.Field:
+        return field.with_metadata({FIELD_ID: number}) if (number := field_id(field)) else field.remove_metadata()
+
+    return pa.schema([rebuild(field, change) for field in schema])
+
+
+def new_table_schema(schema: pa.Schema, format: str) -> pa.Schema:
+    """Return the schema of a new table for rows of `schema`. Types that `unstorable` rejects are left unchanged."""
+
+    def change(field: pa.Field) -> pa.Field:
+        return pa.field(field.name, _stored_type(field.type, format), field.nullable)
+
+    fields = [rebuild(field, change) for field in schema]
+    return pa.schema(_numbered(fields, count(1)) if format == "iceberg" else fields)
+
+
+def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
+    if pa.types.is_dictionary(given):
+        given = given.value_type
+    given = _WIDER.get(given, given)
+    if pa.types.is_timestamp(given):
+        return pa.timestamp("us", "UTC" if given.tz else None)
+    if pa.types.is_decimal(given) and given.precision <= _DIGITS_MAX:
+        return pa.decimal128(given.precision, given.scale)
+    if format == "delta":
+        return pa.binary() if pa.types.is_fixed_size_binary(given) else given
+    if pa.types.is_time(given):
+        return pa.time64("us")
+    return pa.int32() if given in (pa.int8(), pa.int16()) else given
+
+
+def _numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
+    """Assign field ids as Iceberg does for a new table: first to all siblings, then to their children."""
+    numbered = [field.with_metadata({FIELD_ID: str(next(numbers))}) for field in fields]
+    return [one.with_type(with_children(one.type, _numbered(children(one.type), numbers))) for one in numbered]
+
+
+def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
+    """Return why a result of `new_table_schema` cannot be the schema of a table, or "".
+
+    Unless it `is_final`, other tasks may still find the types of columns that have no values.
+    """
+    seen: dict[str, str] = {}
+    for path, field in walk(list(schema)):
+        if (other := seen.setdefault(path.lower(), path)) != path:
+            return f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
+        if field.type in (pa.null(), pa.struct([])):
+            if is_final:
+                return f"column {path!r} has no values, so its type is unknown: pass schema= to {format.title()}()"
+        elif not _is_storable(field.type, format):
+            return f"{format.title()} has no type for column {path!r} ({field.type}): convert it to a number or text"
+    return ""
+
+
+def _is_storable(given: pa.DataType, format: str) -> bool:
+    if given in _IN_BOTH or given.num_fields or pa.types.is_timestamp(given):
+        return True
+    if pa.types.is_decimal128(given):
+        return bool(0 <= given.scale <= given.precision)
+    if format == "delta":
+        return given in (pa.int8(), pa.int16())
+    return bool(
+        pa.types.is_time(given) or pa.types.is_fixed_size_binary(given) or str(given) == "extension<arrow.uuid>"
+    )
+
+
+def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
+    """Return why files with the fields `written` do not belong in a table, or "". They may lack nullable fields."""
+    own, known = {field.name: field for field in written}, {field.name for field in table}
+    if extra := [name for name in own if name not in known]:
+        return f"it has no column {prefix + extra[0]!r}"
+    for field in table:
+        path, ours = prefix + field.name, own.get(field.name)
+        if not field.nullable and (ours is None or ours.nullable):
+            return f"its column {path!r} must not be null"
+        if ours is None:
+            continue
+        if ours.type.id != field.type.id or (not field.type.num_fields and ours.type != field.type):
+            return f"its column {path!r} has the type {field.type}, not {ours.type}"
+        if field_id(ours) != field_id(field):
+            return f"its column {path!r} has another field id"
+        if inner := mismatch(children(ours.type), children(field.type), f"{path}."):
+            return inner
+    return ""

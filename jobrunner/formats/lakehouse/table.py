@@ -1,0 +1,152 @@
+"""The interface to a Delta or Iceberg table, and the values that describe one in a plan."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.lazy import pa
+from jobrunner.ids import JobId
+from jobrunner.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    from jobrunner.formats.lakehouse.scan import Scan
+
+Kind = Literal["delta", "iceberg"]
+Mode = Literal["error", "append", "overwrite", "overwrite_partitions"]
+Outcome = Literal["committed", "aborted"]
+OVERWRITING = ("overwrite", "overwrite_partitions")
+
+
+class Address(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Everything that is needed to find a table, except for credentials."""
+
+    kind: Kind
+    name: str  # The canonical URL of a Delta table, or an Iceberg identifier.
+    catalog: dict[str, str] = {}  # The Iceberg catalog's name and properties.
+
+    def __str__(self) -> str:
+        return f"the {self.kind.title()} table {shown_url(self.name)}"
+
+    @property
+    def catalog_file(self) -> str:
+        """The path of a SQLite catalog, or ""."""
+        uri = self.catalog.get("uri", "")
+        return uri.partition(":///")[2].partition("?")[0] if uri.startswith("sqlite") else ""
+
+
+class PartitionField(msgspec.Struct, frozen=True):
+    column: str
+    transform: str = "identity"  # In Iceberg's spelling, such as "day" or "bucket[16]".
+
+    @property
+    def name(self) -> str:
+        """The name of the field in a new table."""
+        return self.column if self.transform == "identity" else f"{self.column}_{self.transform.partition('[')[0]}"
+
+    def __str__(self) -> str:
+        """Return the spelling of `partition_by`."""
+        name, _, argument = self.transform.rstrip("]").partition("[")
+        return self.column if name == "identity" else f"{name}({argument + ', ' if argument else ''}{self.column})"
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The columns and partitioning of a table, to which its data files must conform."""
+
+    encoded_schema: bytes  # In Arrow's IPC format. It includes partition columns, and Iceberg's field ids.
+    partition: tuple[PartitionField, ...]
+    table_id: str = ""  # Empty if the table does not exist yet.
+
+    @property
+    def schema(self) -> pa.Schema:
+        return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
+
+
+class Target(msgspec.Struct, frozen=True):
+    """The table that a job writes, as the submitter found it."""
+
+    address: Address
+    mode: Mode
+    partition: tuple[PartitionField, ...]
+    layout: Layout | None = None  # None if the job creates the table from the types of its rows.
+    read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
+
+
+class DataFile(msgspec.Struct, frozen=True):
+    """A Parquet file that a commit adds."""
+
+    path: str  # Relative to the table's location.
+    bytes: int
+    partition: tuple[Any, ...]  # A str, int, date or None for each PartitionField.
+    footer: Any  # pyarrow.parquet.FileMetaData
+
+
+class Snapshot(ABC):
+    """One version of a table. Its methods raise SpecError for what they cannot do correctly."""
+
+    version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
+    location: str  # The canonical URL of the table's directory.
+
+    @abstractmethod
+    def scan(self) -> Scan:
+        """Return the files with the rows of this version."""
+
+    @abstractmethod
+    def layout(self, mode: Mode) -> Layout:
+        """Return the layout for new files, after checking that jobrunner can write to this table in `mode`."""
+
+    @abstractmethod
+    def outcome(self, job: JobId) -> Outcome | None:
+        """Return the mark that a commit of the job has left in the table."""
+
+    @abstractmethod
+    def is_placeholder(self) -> bool:
+        """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
+
+    @abstractmethod
+    def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+        """Add the files and the job's mark in one transaction, provided that this is still the latest version.
+
+        The library must not retry on a later version, which may have the job's mark. After any other exception than
+        SpecError, the commit may or may not have happened.
+        """
+
+
+class Table(ABC):
+    """A table that may not exist. The methods propagate the library's exceptions; see `table_errors`."""
+
+    def __init__(self, address: Address) -> None:
+        self.address = address
+
+    @abstractmethod
+    def load(self, version: int | None = None) -> Snapshot | None:
+        """Return a version, by default the latest, or None if the table does not exist."""
+
+    @abstractmethod
+    def new_location(self) -> str:
+        """Return the canonical URL that the table gets if it is created."""
+
+    @abstractmethod
+    def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+        """Like `Snapshot.commit`, provided that the table still does not exist."""
+
+
+@contextmanager
+def table_errors(action: str, address: Address) -> Iterator[None]:
+    """Convert the exceptions of the libraries, their catalogs and their stores to SpecError."""
+    try:
+        yield
+    except JobrunnerError:
+        raise
+    except Exception as error:
+        raise SpecError(f"cannot {action} {address}: {describe_error(error)}") from error
+
+
+def describe_error(error: BaseException) -> str:
+    """Return a library's error on one line, without secrets."""
+    return shown_url(f"{type(error).__name__}: {' '.join(str(error).split())}")[:1_000]

@@ -1,0 +1,302 @@
+"""Exactly-once commits to Delta and Iceberg tables, with processes that are killed, paused and raced.
+
+Every case runs on the local disk and on a real S3 server. The tables' own libraries read the results.
+"""
+
+import os
+import signal
+import uuid
+from collections.abc import Iterator
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+import s3fs
+
+from jobrunner.commit.recovery import RecoveryOutcome
+from jobrunner.commit.registry import committer_at
+from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone
+from jobrunner.failpoints import NAMES
+from jobrunner.formats.lakehouse import iceberg_catalog
+from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
+
+PLACES = [f"{kind}-{store}" for kind in KINDS for store in ("disk", "s3")]
+MODES = ["error", "append", "overwrite", "overwrite_partitions"]
+PUBLISH = [name for name in NAMES if name.startswith("table.publish.")]
+ABORT = [name for name in NAMES if name.startswith(("table.abort.", "table.cleanup."))]
+
+OLD = [{"day": "a", "n": 1}, {"day": "b", "n": 2}]
+NEW = [{"day": "b", "n": 3}, {"day": "c", "n": 4}]
+LATER = [{"day": "b", "n": 5}]
+AFTER = {"error": NEW, "append": OLD + NEW, "overwrite": NEW, "overwrite_partitions": OLD[:1] + NEW}
+
+
+def matrix(*axes: list[str], ci: list[str]) -> list[Any]:
+    """Return the combinations with PLACES. All are `extended` but those of `ci`, which have the last word of a step.
+
+    S3 is slow, so there each step is combined with only one mode.
+    """
+    cases = []
+    for case in product(PLACES, *axes):
+        is_in_ci = " ".join(word.rpartition(".")[2] for word in case) in ci
+        if (
+            is_in_ci
+            or "disk" in case[0]
+            or len({axis.index(one) for axis, one in zip(axes, case[1:], strict=True)}) <= 1
+        ):
+            cases.append(pytest.param(*case, marks=() if is_in_ci else pytest.mark.extended))
+    assert sum(not case.marks for case in cases) == len(ci)
+    return cases
+
+
+@pytest.fixture
+def lake(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, no_credentials: None
+) -> Iterator[Lake]:
+    kind, store = request.param.split("-")
+    if store == "disk":
+        yield Lake(kind, tmp_path)
+        return
+    for name, value in request.getfixturevalue("seaweed_server").env.items():
+        monkeypatch.setenv(name, value)
+    s3fs.S3FileSystem.clear_instance_cache()
+    yield Lake(kind, tmp_path, f"s3://test/{uuid.uuid4().hex}")
+    s3fs.S3FileSystem.clear_instance_cache()
+
+
+def ready(lake: Lake, mode: str) -> TableWrite:
+    """Return a job that is ready to commit, and has the files of a losing attempt. Mode "error" has no table yet."""
+    if mode != "error":
+        lake.write(OLD, partition_by=["day"])
+    job = lake.submit(mode, partition_by=["day"]).run(NEW)
+    job.attempt([{"day": "b", "n": -1}], attempt=1)
+    return job
+
+
+@pytest.mark.parametrize(
+    ("lake", "step", "mode"),
+    matrix(PUBLISH, MODES, ci=["delta-disk after append", "iceberg-s3 after error"]),
+    indirect=["lake"],
+)
+def test_successor_of_killed_publisher_commits_once(lake: Lake, step: str, mode: str) -> None:
+    job = ready(lake, mode)
+    assert Process(job.publish, f"{step}=kill").wait() == -signal.SIGKILL
+    job.publish()
+    job.finish()
+    job.publish()
+    assert lake.rows() == in_order(AFTER[mode])
+    assert lake.version() == (mode != "error") + (lake.kind == "iceberg")
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(
+    ("lake", "step", "mode"),
+    matrix(PUBLISH[::-1], MODES, ci=["delta-disk before overwrite", "iceberg-disk before append"]),
+    indirect=["lake"],
+)
+def test_zombie_does_not_commit_again(lake: Lake, step: str, mode: str) -> None:
+    job = ready(lake, mode)
+    with Process(job.publish, f"{step}=pause") as zombie:
+        zombie.wait_until_paused()
+        job.finish()
+        lake.write(LATER)
+        version = lake.version()
+        zombie.resume()
+        assert zombie.wait() == 0
+    assert lake.rows() == in_order(AFTER[mode] + LATER) and lake.version() == version
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(
+    ("lake", "step", "mode"),
+    matrix(PUBLISH, MODES[::-1], ci=["delta-disk before error", "iceberg-disk before overwrite_partitions"]),
+    indirect=["lake"],
+)
+def test_abort_fences_zombie(lake: Lake, step: str, mode: str) -> None:
+    job, is_committed = ready(lake, mode), step == "table.publish.after"
+    with Process(job.publish, f"{step}=pause") as zombie:
+        zombie.wait_until_paused()
+        assert job.abort() == ("published" if is_committed else "withdrawn")
+        zombie.resume()
+        assert zombie.wait() == (0 if is_committed else 3)
+    if mode == "error" and not is_committed:
+        lake.write(OLD, "error", partition_by=["day"])  # The aborted job is not in the way.
+    assert lake.rows() == in_order(AFTER[mode] if is_committed else OLD)
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(("lake", "step"), matrix(ABORT, ci=["delta-disk before"]), indirect=["lake"])
+def test_killed_abort_is_repeated(lake: Lake, step: str) -> None:
+    job = ready(lake, "overwrite")
+    with Process(job.publish, "table.publish.before=pause") as zombie:
+        zombie.wait_until_paused()
+        assert Process(job.abort, f"{step}=kill").wait() == -signal.SIGKILL
+        assert job.abort() == "withdrawn"
+        zombie.resume()
+        assert zombie.wait() == 3
+    assert lake.rows() == OLD
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(("lake", "step"), matrix(ABORT[:2], ci=["iceberg-disk before"]), indirect=["lake"])
+def test_publisher_that_overtakes_abort_keeps_its_files(lake: Lake, step: str) -> None:
+    job = ready(lake, "append")
+    with Process(job.publish, "table.publish.before=pause") as publisher:
+        publisher.wait_until_paused()
+        with Process(job.abort, f"{step}=pause") as aborter:
+            aborter.wait_until_paused()
+            publisher.resume()
+            assert publisher.wait() == 0
+            aborter.resume()
+            assert aborter.wait() == 0
+    assert lake.rows() == in_order(OLD + NEW)
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(
+    ("lake", "mode"), matrix(MODES, ci=["delta-disk overwrite_partitions", "iceberg-disk append"]), indirect=["lake"]
+)
+def test_racing_jobs_each_commit_once(lake: Lake, mode: str) -> None:
+    """Two jobs, each with two publishers, have all loaded the same version. For appends, there is no table yet."""
+    if mode.startswith("overwrite"):
+        lake.write(OLD[:1], partition_by=["day"])
+    rows = [[{"day": "new", "n": number}] for number in range(2)]
+    jobs = [lake.submit(mode, partition_by=["day"]).run(some) for some in rows]
+    processes = [Process(job.publish, "table.publish.before=pause") for job in jobs * 2]
+    for step in (Process.wait_until_paused, Process.resume):
+        for process in processes:
+            step(process)
+    statuses = [process.wait() for process in processes]
+    outcomes = [job.abort() for job in jobs]
+    if mode == "error":
+        assert sorted(outcomes) == ["published", "withdrawn"] and sorted(statuses) == [0, 0, 3, 3]
+        assert lake.rows() == rows[outcomes.index("published")]
+    else:
+        assert outcomes == ["published"] * 2 and statuses == [0] * 4
+        kept = OLD[:1] if mode == "overwrite_partitions" else []
+        assert lake.rows() in ([rows[0] + rows[1]] if mode == "append" else [kept + some for some in rows])
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(
+    ("lake", "step"), matrix(PUBLISH, ci=["iceberg-disk recorded", "delta-disk loaded"]), indirect=["lake"]
+)
+def test_recover_and_gc_after_losing_the_cluster(lake: Lake, step: str) -> None:
+    job, is_decided = ready(lake, "overwrite_partitions"), step != "table.publish.loaded"
+    Process(job.publish, f"{step}=kill").wait()
+    location = committer_at(lake.location).open_location(lake.location)
+    assert [(one.job, one.is_decided) for one in location.leftovers()] == [(job.plan.job, is_decided)]
+    outcomes = [one.outcome for one in location.recover()]
+    assert outcomes == [RecoveryOutcome.PUBLISHED if is_decided else RecoveryOutcome.UNDECIDED]
+    for leftover in location.leftovers():
+        location.delete(leftover)
+    assert lake.rows() == in_order(AFTER["overwrite_partitions"] if is_decided else OLD)
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_recover_does_not_overwrite_newer_commits(lake: Lake) -> None:
+    Process(ready(lake, "overwrite").publish, "table.publish.before=kill").wait()
+    lake.write(LATER)
+    location = committer_at(lake.location).open_location(lake.location)
+    (result,), (leftover,) = location.recover(), location.leftovers()
+    assert result.outcome is RecoveryOutcome.REFUSED and "newer commits" in result.detail and not leftover.is_decided
+    location.delete(leftover)
+    assert lake.rows() == OLD + LATER
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_zombie_is_refused_after_rollback(lake: Lake) -> None:
+    """The table is again at the snapshot that the zombie has loaded."""
+    job = ready(lake, "append")
+    before = lake.table()
+    with Process(job.publish, "table.publish.before=pause") as zombie:
+        zombie.wait_until_paused()
+        job.abort()
+        lake.write(LATER)
+        if lake.kind == "delta":
+            lake.table().restore(before.version())
+        else:
+            lake.table().manage_snapshots().rollback_to_snapshot(before.current_snapshot().snapshot_id).commit()
+        zombie.resume()
+        assert zombie.wait() == 3
+    assert lake.rows() == OLD
+
+
+@pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
+def test_pyiceberg_retries_unless_the_property_is_set_in_memory(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This relies on a detail of pyiceberg. Without it, a stale commit is repeated on a new version."""
+    lake.write(OLD)
+    table = iceberg_catalog.IcebergCatalog(lake.format().address(lake.name))
+    first, second = table.load(), table.load()
+    assert first is not None and second is not None
+    lake.write(LATER)
+    with pytest.raises(Exception, match=r"has changed|sequence number"):
+        first.commit("j-stale", "committed", "append", [])
+    assert lake.version() == 2 and iceberg_catalog.RETRIES not in lake.table().properties
+    monkeypatch.setattr(iceberg_catalog, "RETRIES", "unknown")
+    second.commit("j-stale", "committed", "append", [])
+    assert lake.version() == 3
+
+
+@pytest.mark.parametrize("lake", matrix(ci=["iceberg-disk"]), indirect=True)
+def test_failed_job_leaves_no_trace(lake: Lake) -> None:
+    job = ready(lake, "error")
+    with job.committer.open_attempt(1, 0, 999) as paused:
+        paused.create("day=z/part-00001.parquet").write(b"zombie")
+        with pytest.raises(Refused, match="has run before"):
+            job.attempt(NEW)
+        assert [job.committer.clean_up(), job.committer.clean_up()] == [True, False]
+        with pytest.raises((StageGone, FileNotFoundError)):
+            paused.seal()
+    for step in (job.publish, job.committer.set_up, lambda: job.attempt(NEW)):
+        with pytest.raises(StageGone):
+            step()
+    assert lake.files() == [] and not os.path.exists(lake.location)
+    job = ready(lake, "append")
+    version = lake.version()
+    assert job.abort() == "withdrawn" and lake.version() == version
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_missing_or_damaged_file_is_not_committed(lake: Lake) -> None:
+    job = ready(lake, "overwrite")
+    victim = next(Path(lake.location).glob(f"**/{job.plan.job}/day=c/*"))
+    for damage in (lambda: victim.write_bytes(victim.read_bytes()[:-1]), victim.unlink):
+        damage()
+        with pytest.raises(CorruptData, match=victim.name):
+            job.publish()
+    assert job.abort() == "withdrawn" and lake.rows() == OLD
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_job_id_is_committed_only_once(lake: Lake) -> None:
+    lake.submit(number=7).run(OLD).finish()
+    with pytest.raises(SpecError, match="already committed"):
+        lake.submit(number=7)
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_overwriting_own_input_does_not_lose_a_concurrent_append(lake: Lake) -> None:
+    lake.write(OLD)
+    job = lake.submit("overwrite", reads=True).run(NEW)
+    lake.write(LATER)
+    version = lake.version()
+    with pytest.raises(CommitRefused, match="changed after the job read it"):
+        job.publish()
+    assert job.abort() == "withdrawn" and (lake.rows(), lake.version()) == (OLD + LATER, version)
+
+
+@pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
+def test_host_without_the_sqlite_catalog_takes_no_part(lake: Lake, tmp_path: Path) -> None:
+    """It sees the data files, but would create a catalog of its own and report success."""
+    job = ready(lake, "error")
+    for path in tmp_path.glob("catalog.db*"):
+        path.unlink()
+    for step in (job.committer.set_up, job.publish, job.committer.retract, job.committer.clean_up):
+        with pytest.raises(StageGone, match="SQLite catalog"):
+            step()
+    assert not list(tmp_path.glob("catalog.db*"))

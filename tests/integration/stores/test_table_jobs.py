@@ -1,0 +1,139 @@
+"""Whole jobs that read and write Delta and Iceberg tables, on clusters that lose processes during the commit."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import time
+import uuid
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import s3fs
+
+import jobrunner as jr
+from tests.support.stores.servers import KEY, SECRET, StoreServer
+from tests.support.tables import KINDS, Lake, in_order
+
+JOB = """
+import jobrunner as jr
+
+def parse(line):
+    day, n = line.split()
+    if n == "fail":
+        raise jr.Fatal("bad line")
+    # The types are known only once both tasks have run.
+    yield {"day": day, "n": int(n), "note": "late" if day == "b" else None}
+
+job = jr.Job(map=parse, output_format=FORMAT)
+"""
+ROWS = [{"day": "a", "n": 1, "note": None}, {"day": "b", "n": 2, "note": "late"}]
+SMALL = ["--masters", "1", "--slots", "1"]
+
+
+def start(home: Path, *arguments: Any, **environment: str) -> subprocess.Popen[str]:
+    command = [sys.executable, "-m", "jobrunner", *map(str, arguments)]
+    environment = {**os.environ, "TMPDIR": str(home), **environment}
+    return subprocess.Popen(
+        command, cwd=home, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+
+
+def finish(process: subprocess.Popen[str], status: int = 0) -> str:
+    text = process.communicate()[0]
+    assert process.returncode == status, text
+    return text
+
+
+def write_job(lake: Lake, home: Path, mode: str) -> list[str]:
+    """Return the arguments of `jobrunner` that run JOB."""
+    catalog = f", catalog={lake.catalog}" if lake.kind == "iceberg" else ""
+    (home / "job.py").write_text(
+        JOB.replace("FORMAT", f"jr.{lake.kind.title()}(mode={mode!r}, partition_by=['day']{catalog})")
+    )
+    (home / "in.txt").write_text("a 1\nb 2\n")
+    return ["run", "job.py", "in.txt", "--output", lake.name, "--mappers", "2", *SMALL]
+
+
+@pytest.mark.parametrize("kind", ["delta", pytest.param("iceberg", marks=pytest.mark.extended)])
+def test_two_clusters_append_once_each_on_s3_although_publishers_die(
+    kind: str, tmp_path: Path, seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch, no_credentials: None
+) -> None:
+    """The clusters get their credentials only from `storage.config_dir`, and store them nowhere."""
+    lake, runs = Lake(kind, tmp_path, f"s3://test/{uuid.uuid4().hex}"), []
+    arguments = [*write_job(lake, tmp_path, "append"), "--set", f"storage.config_dir={tmp_path}/conf"]
+    (tmp_path / "conf").mkdir()
+    options = {"key": KEY, "secret": SECRET, "endpoint_url": seaweed_server.endpoint}
+    (tmp_path / "conf/s3.json").write_text(json.dumps({"s3": options}))
+    for step in ("table.publish.before", "table.publish.after"):
+        (tmp_path / step).mkdir()
+        (tmp_path / step / step).write_text("kill")
+        runs.append(start(tmp_path, *arguments, JOBRUNNER_FAILPOINTS_DIR=str(tmp_path / step)))
+    assert all("committed" in finish(run) for run in runs)
+    assert len(list(tmp_path.glob("table.publish.*/table.publish.*.[0-9]*"))) == 2
+    for name, value in seaweed_server.env.items():
+        monkeypatch.setenv(name, value)
+    s3fs.S3FileSystem.clear_instance_cache()
+    try:
+        assert lake.rows() == lake.read() == in_order(ROWS * 2)
+        lake.assert_clean()
+        assert all(
+            SECRET.encode() not in data
+            for data in s3fs.S3FileSystem().cat(lake.root, recursive=True, on_error="omit").values()
+        )
+    finally:
+        s3fs.S3FileSystem.clear_instance_cache()
+
+
+@pytest.mark.parametrize("kind", ["delta", pytest.param("iceberg", marks=pytest.mark.extended)])
+def test_program_that_has_used_the_library_runs_jobs(kind: str, tmp_path: Path) -> None:
+    """deltalake does not work in a fork of a process that has used it."""
+    lake = Lake(kind, tmp_path)
+    lake.write(ROWS)
+    job = jr.Job(
+        map=lambda row: [row | {"n": row["n"] * 10}],
+        input_format=lake.format(),
+        output_format=lake.format(mode="overwrite"),
+    )
+    result = job.run(input=lake.name, output=lake.name, masters=1, slots=1)
+    assert result.output == lake.location and jr.open_output(result.output).job == result.id
+    assert lake.rows() == in_order(jr.open_output(result.output)) == [row | {"n": row["n"] * 10} for row in ROWS]
+    with pytest.raises(jr.SpecError, match="open_output"):
+        result.results()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
+def test_failed_job_leaves_the_table_untouched(kind: str, tmp_path: Path) -> None:
+    lake = Lake(kind, tmp_path)
+    lake.write(ROWS, partition_by=["day"])
+    arguments, files = write_job(lake, tmp_path, "overwrite"), lake.files()
+    (tmp_path / "in.txt").write_text("a 1000000\nb fail\n")
+    assert "bad line" in finish(start(tmp_path, *arguments), 1)
+    assert lake.files() == files and lake.rows() == ROWS
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
+def test_recover_finishes_the_commit_of_a_killed_run(kind: str, tmp_path: Path) -> None:
+    lake, points = Lake(kind, tmp_path), tmp_path / "points"
+    points.mkdir()
+    (points / "table.publish.before").write_text("pause")
+    run = start(tmp_path, *write_job(lake, tmp_path, "error"), JOBRUNNER_FAILPOINTS_DIR=str(points))
+    while not list(points.glob("table.publish.before.*")):
+        assert run.poll() is None, finish(run)
+        time.sleep(0.05)
+    processes = [psutil.Process(run.pid), *psutil.Process(run.pid).children(recursive=True)]
+    for action in (psutil.Process.suspend, psutil.Process.kill):
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                action(process)
+    run.communicate()
+    assert "ready to publish" in finish(start(tmp_path, "gc", lake.location))
+    assert "published" in finish(start(tmp_path, "recover", lake.location))
+    assert "2 parts, 2 records" in finish(start(tmp_path, "verify", lake.location))
+    assert lake.rows() == ROWS
+    lake.assert_clean()
