@@ -171,7 +171,7 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
     good = ["submit", "wordcount.py", "in.txt", "--output", "out"]
     for words, line in (
         ([*good, "--reducers", "0"], "reducers: found 0, allowed: at least 1"),
-        ([*good, "--if-exists", "append"], "if_exists: found 'append', allowed: error, replace or replace-all"),
+        ([*good, "--if-exists", "append"], "if_exists: found 'append', allowed: error, replace"),
         ([*good, "--param", "x"], "--param: found 'x', allowed: NAME=VALUE"),
         ([*good, "--job-id", "x"], "not a job id: 'x'"),
         (["submit", "wordcount.py", "--output", "out"], "input: found none"),
