@@ -345,8 +345,11 @@ def _names_in(path: str) -> list[str]:
         return sorted(os.listdir(path))
     filesystem, root = open_filesystem(path)
     entries = filesystem.ls(root, detail=True)
-    # Some stores keep the empty directory of a named output that was replaced.
-    names = (entry["name"] for entry in entries if entry["type"] != "directory" or filesystem.find(entry["name"]))
+
+    def has_files(directory: str) -> bool:  # Some stores keep the empty directories of an output that was replaced.
+        return any(entry["type"] != "directory" for entry in filesystem.find(directory, detail=True).values())
+
+    names = (entry["name"] for entry in entries if entry["type"] != "directory" or has_files(entry["name"]))
     return sorted(name.rstrip("/").rpartition("/")[2] for name in names)
 
 

@@ -632,7 +632,7 @@ class CsvTexts(NotingTexts):
     """A converter of rows to one column of unquoted text for each field."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
-        columns = {name: row_values.field_values(rows, name) for name in row_values.field_names(rows)}
+        columns = row_values.transpose(rows)
         self._note(columns)
         return {name: None if name in omitted else _text_column(name, values) for name, values in columns.items()}
 

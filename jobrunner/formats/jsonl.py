@@ -212,16 +212,16 @@ class JsonTexts(NotingTexts):
     """A converter of rows to the single column WHOLE_ROW, which has their lines."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
-        names = row_values.field_names(rows)
-        self._note({name: row_values.field_values(rows, name) for name in names})
+        columns = row_values.transpose(rows)
+        self._note(columns)
         if omitted:
             rows = [{name: value for name, value in row.items() if name not in omitted} for row in rows]
         try:
             lines = list(map(_line, rows, rows))
         except BadOutput:
-            for name in names:  # Find the field.
-                for row in rows:
-                    _line(row.get(name), {name: row.get(name)})
+            for name, values in columns.items():  # Find the field.
+                for value in values:
+                    _line(value, {name: value})
             raise
         return {WHOLE_ROW: arrow.binary_column(lines).view(pa.string())}
 

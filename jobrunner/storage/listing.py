@@ -420,6 +420,16 @@ def _list_on_web_server(filesystem: Any, url: str) -> list[dict[str, Any]]:
     return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
 
 
+def _list_on_s3(filesystem: Any, roots: frozenset[str], path: str) -> list[dict[str, Any]]:
+    """Call `ls`. Some servers, such as SeaweedFS, still show a prefix after its objects were deleted."""
+    try:
+        return list(filesystem.ls(path, detail=True))
+    except FileNotFoundError:
+        if path in roots:
+            raise
+        return []
+
+
 def _list_below(
     filesystem: Any, roots: Sequence[str], enough: int, url: str
 ) -> tuple[dict[str, dict[str, Any]], dict[str, list[str]]]:
@@ -435,6 +445,8 @@ def _list_below(
     ls = partial(_list_on_file_server, filesystem) if on_file_server else partial(filesystem.ls, detail=True)
     if is_http(url):
         ls = partial(_list_on_web_server, filesystem)
+    elif scheme_of(url) == "s3":
+        ls = partial(_list_on_s3, filesystem, frozenset(level))
     with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
         while level and len(files) < enough:
             below = level[enough:]

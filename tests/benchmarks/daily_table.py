@@ -106,7 +106,7 @@ def run_pool(source: Path, output: Path) -> None:
 def run_ray(source: Path, output: Path) -> None:
     import ray
 
-    ray.init(include_dashboard=False)
+    ray.init("local", include_dashboard=False)
     ray.data.DataContext.get_current().enable_progress_bars = False
     ray.data.read_json(str(source)).flat_map(to_rows).write_parquet(str(output), partition_cols=["day"])
     ray.shutdown()

@@ -267,11 +267,19 @@ def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
     return list(map(dict.get, rows, repeat(name)))
 
 
+def transpose(rows: Sequence[dict[Any, Any]], path: str = "") -> dict[str, list[Any]]:
+    """Return the `field_values` of all `field_names`. Raises NoColumn."""
+    names = field_names(rows[:1], path)
+    if list(chain.from_iterable(rows)) != names * len(rows):
+        return {name: field_values(rows, name) for name in field_names(rows, path)}
+    values = list(chain.from_iterable(map(dict.values, rows)))  # Faster than one pass for each field.
+    return {name: values[number :: len(names)] for number, name in enumerate(names)}
+
+
 def _struct_column(rows: Sequence[dict[Any, Any]], target: Any, path: str) -> Any:
     targets = {field.name: field.type for field in target} if target and pa.types.is_struct(target) else {}
-    names = field_names(rows, path)
-    columns = [column_of(field_values(rows, name), targets.get(name), _below(path, name)) for name in names]
-    return struct_of(dict(zip(names, columns, strict=True)), len(rows))
+    fields = transpose(rows, path).items()
+    return struct_of({name: column_of(some, targets.get(name), _below(path, name)) for name, some in fields}, len(rows))
 
 
 def struct_of(columns: Mapping[str, Any], length: int) -> Any:

@@ -124,7 +124,7 @@ def test_duckdb_polars_and_pandas_read_the_same_rows(tables: dict[str, str], nam
 
 
 READERS = {
-    "ray": "import ray; ray.init(num_cpus=2, include_dashboard=False)\n"
+    "ray": "import ray; ray.init('local', num_cpus=2, include_dashboard=False)\n"
     "read = lambda url: ray.data.read_parquet(url).take_all()",
     "spark": "from pyspark.sql import SparkSession; spark = SparkSession.builder.master('local[1]').getOrCreate()\n"
     "read = lambda url: [row.asDict() for row in spark.read.parquet(url).collect()]",

@@ -57,4 +57,7 @@ def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
         run_locally(job, tmp_path, ["0"], url, if_exists="replace")
     assert numbered(jr.open_output(url)) == ROWS
     assert list(run_locally(job, tmp_path, ["0"], url, if_exists="replace-all")) == ROWS[:1]
+    # SeaweedFS keeps the empty directories of the dropped partitions.
+    assert list(run_locally(job, tmp_path, ["0"], url, if_exists="replace")) == ROWS[:1]
+    assert list(run_locally(copy, tmp_path, url, "second-copy")) == ROWS[:1]
     assert committer_at(url).verify(url).problems == []
