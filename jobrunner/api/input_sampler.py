@@ -68,6 +68,7 @@ def cuts_of_sample(
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
+            task.write_named = lambda name, row: None  # The tasks write these rows.
             with running(task), new_slot():
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
                 mapped = MapRunner(open_sample(task, bad), prepare_map(step), task)

@@ -31,7 +31,7 @@ from jobrunner.formats.inputs import (
     ByteRange,
     RecordReader,
 )
-from jobrunner.formats.lazy import arrow, np, object_reuse, pa, pa_csv, pc, value_types
+from jobrunner.formats.lazy import arrow, np, object_reuse, pa, pa_csv, pc, row_values, value_types
 from jobrunner.formats.lines import BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.formats.outputs import (
     CHUNK_PAIRS,
@@ -128,6 +128,7 @@ class NotingTexts:
     def _note(self, columns: dict[str, list[Any]]) -> None:
         kinds = {name: value_types.noted_type(values) for name, values in columns.items()}
         self._types = merge_text_types(self._types, kinds)
+        row_values.check_widths(self._types)
 
     def encoded_types(self) -> str:
         return encode_schema(self._types)

@@ -100,14 +100,11 @@ class NamedOutput(msgspec.Struct, frozen=True):
         The row is copied. It becomes part of the output only if the other results of this attempt do. Fails the job if
         the name is not declared, or if a combine or partition function calls this.
         """
-        current = task()
-        if current.output_names is None:
-            return
-        if self.name not in current.output_names:
-            allowed = ", ".join(current.output_names) or "none"
-            fix = f"declare it with Job(outputs={{{self.name!r}: JsonLines()}})"
-            raise Fatal(f"named_output: found {self.name!r}, allowed: {allowed}; {fix}")
-        current.write_named(self.name, row)
+        task().write_named(self.name, row)
+
+
+def _refuse_named_row(name: str, row: Any) -> None:
+    raise Fatal(f"named_output({name!r}): written too early, allowed: in a map or reduce function, setup() and close()")
 
 
 @dataclass(slots=True)
@@ -124,9 +121,7 @@ class Task:
     # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
-    # The named outputs, and the function that writes a row to one. None discards all rows, as when sampling the input.
-    output_names: tuple[str, ...] | None = field(default=None, init=False)
-    write_named: Callable[[str, Any], None] = field(default=lambda name, row: None, init=False)
+    write_named: Callable[[str, Any], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, param_texts: dict[str, str]) -> None:

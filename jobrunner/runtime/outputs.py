@@ -59,10 +59,14 @@ class NamedRows:
         self._lock = threading.Lock()  # User code may write from its own threads.
         self._error: Exception | None = None
         self._barred_thread: int | None = None
-        task.output_names, task.write_named = tuple(names), self.write
+        task.write_named = self.write
 
     def write(self, name: str, row: Any) -> None:
         """Add a row or a table. Raises BadOutput, Fatal, OSError."""
+        if name not in self._rows:
+            fix = f"declare it with Job(outputs={{{name!r}: JsonLines()}})"
+            self._error = Fatal(f"named_output: found {name!r}, allowed: {', '.join(self._rows) or 'none'}; {fix}")
+            raise self._error
         if self._barred_thread == threading.get_ident():
             self._error = Fatal(
                 f"named_output({name!r}): written from a combine or partition function, which may run any number of "

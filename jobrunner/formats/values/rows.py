@@ -167,9 +167,19 @@ def widened(one: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
     merged = merge_row_types(one, other)
     if merged is None:
         raise NoColumn(f"{describe_conflict(one, other, path)}; a column must have one type")
-    if isinstance(merged, dict):
-        _check_width(merged, path)
+    check_widths(merged, path)
     return merged
+
+
+def check_widths(kind: ColumnType, path: str = "") -> None:
+    """Raise NoColumn if a type has too many fields at any depth, as when dict keys are data."""
+    if isinstance(kind, dict):
+        _check_width(kind, path)
+        for name, item in kind.items():
+            check_widths(item, _below(path, name))
+    elif isinstance(kind, list):
+        for item in kind[1:]:
+            check_widths(item, path)
 
 
 def _check_width(names: Any, path: str) -> None:

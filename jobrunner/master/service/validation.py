@@ -226,7 +226,7 @@ def _check_files(item: OutputDone, level: int) -> None:
         _check_lengths(NAME_CHARS_MAX, {"file": file.file, "output": file.output, "checksum": file.checksum})
         if file.schema and not is_schema(file.schema):
             raise SpecError(f"schema: found {file.schema[:100]!r}, allowed: the column types of pairs or rows")
-        _check_range("count", file.count, 0, _INT64_MAX)
+        _check_range("count", file.count, 0, 1 << 31)
         if level < ROWS_LEVEL and (file.count or is_row_schema(file.schema)):
             raise SpecError(f"rows need log level {ROWS_LEVEL}, and the cluster has {level}: upgrade all masters")
 

@@ -205,7 +205,7 @@ class Campaign:
             if not self._validated:
                 stack.enter_context(patch.object(handlers, "validate", lambda message: message))
                 for name in ("validate_result", "without_invalid_weights"):
-                    stack.enter_context(patch.object(handlers, name, lambda job, item: item))
+                    stack.enter_context(patch.object(handlers, name, lambda job, item, *level: item))
             try:
                 asyncio.run(self._run(steps))
             except Exception as error:

@@ -1,5 +1,6 @@
 """Several outputs below one root: one manifest and one commit, on a disk and on each kind of object store."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -8,10 +9,11 @@ from jobrunner import SpecError, open_output
 from jobrunner.api.input_check import check_directories
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.checks import check_output
+from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
-from jobrunner.errors import StorageFailed
+from jobrunner.errors import CorruptData, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
@@ -23,6 +25,7 @@ from tests.support.stores.fakes import FakeStore
 
 # One attempt writes all three. Replacing each slash by a dash would give the last two the same staged name.
 FILES = ("main/part-00000.txt", "a/b-part-00000.txt", "a-b/part-00000.txt")
+PARTITIONS = ("main/k=a.b/part-00000.txt", "main/k=a_b/part-00000.txt", "a/k=~/n=1/part-00000.txt")
 
 
 def stage_files(commit: OutputCommitter, names: tuple[str, ...] = FILES) -> Winners:
@@ -75,8 +78,8 @@ def test_root_of_several_outputs_as_input_is_the_main_output(tmp_path: Path) -> 
         read("")
 
 
-def interrupt_publication(commit: OutputCommitter) -> None:
-    winners = stage_files(commit)
+def interrupt_publication(commit: OutputCommitter, names: tuple[str, ...]) -> None:
+    winners = stage_files(commit, names)
     arm("commit.move.one=error")
     try:
         with pytest.raises(StorageFailed):
@@ -85,23 +88,58 @@ def interrupt_publication(commit: OutputCommitter) -> None:
         arm("")
 
 
-def test_recover_finishes_interrupted_publication_on_disk(tmp_path: Path) -> None:
+@pytest.mark.parametrize("names", [FILES, PARTITIONS])
+def test_recover_finishes_interrupted_publication_on_disk(tmp_path: Path, names: tuple[str, ...]) -> None:
     output = tmp_path / "out"
-    interrupt_publication(commit_fixtures.make_commit(output))
+    interrupt_publication(commit_fixtures.make_commit(output), names)
     assert not output.exists()
     assert [one.outcome for one in recover(str(output))] == [RecoveryOutcome.PUBLISHED]
-    assert [(output / name).read_text() for name in FILES] == [f"{name}\n" for name in FILES]
+    assert [(output / name).read_text() for name in names] == [f"{name}\n" for name in names]
     assert verify_output(str(output)).ok
 
 
+@pytest.mark.parametrize("names", [FILES, PARTITIONS])
 @pytest.mark.parametrize("kind", ["multipart", "move", "manifest"])
-def test_recover_finishes_interrupted_publication_on_store(kind: Kind) -> None:
+def test_recover_finishes_interrupted_publication_on_store(kind: Kind, names: tuple[str, ...]) -> None:
     store, root = FakeStore(kind), store_jobs.OUTPUT
     commit = store_jobs.make_commit(store)
-    interrupt_publication(commit)
+    interrupt_publication(commit, names)
     assert store.head(f"{root}/_SUCCESS") is None
-    assert [one.outcome for one in StoreOutput(commit.paths.url, root, store).recover()] == [RecoveryOutcome.PUBLISHED]
+    location = StoreOutput(commit.paths.url, root, store)
+    assert [one.outcome for one in location.recover()] == [RecoveryOutcome.PUBLISHED]
     manifest = decode_manifest(store.read(f"{root}/_SUCCESS")[0], where=root)
-    assert [part.name for part in manifest.parts] == [FILES[0]]
+    assert [part.name for part in manifest.parts] == [name for name in names if name.startswith("main/")]
     found = {part.name: store.read(f"{root}/{part.path or part.name}")[0] for part in manifest.files}
-    assert found == {name: f"{name}\n".encode() for name in FILES}
+    assert found == {name: f"{name}\n".encode() for name in names} and location.leftovers() == []
+
+
+@pytest.mark.parametrize("kind", ["multipart", "move", "manifest"])
+def test_gc_deletes_the_partitions_of_an_undecided_job(kind: Kind) -> None:
+    store = FakeStore(kind)
+    commit = store_jobs.make_commit(store)
+    stage_files(commit, PARTITIONS)
+    location = StoreOutput(commit.paths.url, store_jobs.OUTPUT, store)
+    location.delete(location.leftovers()[0])
+    assert location.leftovers() == store.list_files(store_jobs.OUTPUT) == []
+
+
+def test_partitions_are_hidden_until_published_and_once_replaced(tmp_path: Path) -> None:
+    old = publish(tmp_path / "out", names=PARTITIONS)
+    old.clean_up()
+    commit = commit_fixtures.make_commit(tmp_path / "out", 2, if_exists="replace-all")
+    winners = stage_files(commit, PARTITIONS[1:])
+    assert len(list(tmp_path.rglob("*.txt"))) == len(PARTITIONS)
+    commit.publish(winners)
+    assert sorted(tmp_path.rglob("*.txt")) == sorted(tmp_path / "out" / name for name in PARTITIONS[1:])
+    commit.clean_up()
+    commit.publish(winners)  # A repeated step needs no listing.
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_text("[]")])
+def test_lost_or_damaged_listing_publishes_nothing(tmp_path: Path, damage: Callable[[Path], object]) -> None:
+    commit = commit_fixtures.make_commit(tmp_path / "out")
+    winners = stage_files(commit, PARTITIONS)
+    damage(next(tmp_path.rglob(LISTING)))
+    with pytest.raises(CorruptData, match="file listing"):
+        commit.publish(winners)
+    assert not (tmp_path / "out").exists()

@@ -23,6 +23,10 @@ import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import CommitRefused, TaskError
 from jobrunner.formats.rows import RowBuffer
+from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
+from jobrunner.master.service.validation import validate_result
+from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import Failed, OutputDone
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.storage.partition_columns import partition_directory
 from jobrunner.testing import run_inline
@@ -142,6 +146,15 @@ def test_merged_schema_is_stable() -> None:
     assert merge_schemas(one, '{"a":"str"}') is None
 
 
+def test_masters_keep_rows_out_of_an_older_log() -> None:
+    """Masters below log level 4 would not merge such schemas."""
+    file = OutputFile("main", "part", 1, 1, "crc32:0", schema='{"a":"int"}')
+    done = OutputDone(AttemptId(job_id_from_number(1), StageName("map"), 0, 0), Token(1), [file], 0, {})
+    refused = validate_result(None, done, 3)
+    assert validate_result(None, done, 4) == done
+    assert isinstance(refused, Failed) and "upgrade all masters" in refused.message
+
+
 def test_csv_without_header_and_with_one_column(tmp_path: Path) -> None:
     rows = [{"a": "x;y"}, {"a": None}, {"a": ""}, {"a": "\udcff"}]
     output = write(tmp_path, [rows], jr.Csv(delimiter=";", header=False))
@@ -165,6 +178,7 @@ def test_empty_dicts_are_null_in_parquet(tmp_path: Path) -> None:
         ([{1: 2}], "names must be strings"),
         ([{"a": timedelta(1)}], "field 'a'.*total_seconds"),
         ([{}], "no fields"),
+        ([{"a": {str(number): 1 for number in range(4_001)}}], "field 'a': more than 4000 different names"),
         ([{"a": 1}, ("a", 1)], "either rows or"),
         ([("a", 1), {"a": 1}], "must not yield pairs too"),
         ([{"a": 1}, 5], "a row is a dict"),
@@ -388,6 +402,15 @@ def test_misuse_of_named_outputs_is_an_error() -> None:
         run_inline(jr.Job(map=noting_map, reduce=jr.Sum(), on_error="skip"), "a")
     with pytest.raises(TaskError, match="named output 'seen': expected a row"):
         run_inline(jr.Job(map=lambda line: jr.named_output("seen").write(line), outputs={"seen": "csv"}), "a")
+
+    class Early:
+        def __init__(self) -> None:
+            jr.named_output("seen").write({"a": 1})
+
+        def __call__(self, line: str) -> None: ...
+
+    with pytest.raises(jr.Fatal, match="written too early"):
+        run_inline(jr.Job(map=Early, outputs={"seen": "csv"}), "a")
     for outputs in ({"main": "csv"}, {"a/b": "csv"}, {"seen": "text"}, ["seen"]):
         with pytest.raises(jr.SpecError, match="outputs: found"):
             jr.Job(map=noting_map, outputs=outputs)  # type: ignore[arg-type]
