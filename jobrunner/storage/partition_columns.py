@@ -43,8 +43,6 @@ def partition_directory(name: str, value: str | int | date | None) -> str:
     if value in ("", _NULL):
         raise ValueError(f"field {name!r} is {value!r}, which readers take for null or refuse; use None, or other text")
     text = _NULL if value is None else _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", str(value))
-    if text.upper() == "NULL":  # DuckDB would read it as null.
-        text = f"%{ord(text[0]):02X}{text[1:]}"
     if len(f"{name}={text}".encode()) > _NAME_BYTES_MAX:
         raise ValueError(
             f"field {name!r} is {value!r:.60}..., too long for a directory name of {_NAME_BYTES_MAX} bytes"

@@ -149,7 +149,9 @@ def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
     id = job.submit.job
     files = [file for stage in job.final_stages() for one in state.locks.winners.get((id, stage.spec.name), {}).values()
              for file in one.files]  # fmt: skip
-    written = OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files))
+    written = OutputTotals(
+        sum(file.count or 1 for file in files), sum(file.records for file in files), sum(file.bytes for file in files)
+    )
     if job.written != written:
         yield f"{id}: the sealed partitions hold {written}, but are counted as {job.written}"
     for stage in job.final_stages():

@@ -20,7 +20,8 @@ INTEGERS = (0, 1, 2, 3, -1, -2, 1000, 10**6, 10**15, 2**64 - 1, 2**64 - 2, -(2**
             *(edge + step for edge in EDGES for step in (-1, 0)))  # fmt: skip
 FLOATS = (0.0, -0.0, -1.0, 0.5, 5e-324, 1.7e308, math.inf, -math.inf, math.nan)
 SCHEMAS = (
-    '{"a":"int8"}', '{"b":["list"],"a":"str"}', '{"b":["tuple","int","int"]}', '{"a":{"b":1}}', '{"\\ud800":"int"}', "{",
+    '{"a":"int8"}', '{"b":["list"],"a":"str"}', '{"b":["tuple","int","int"]}', '{"a":{"b":1}}', '{"\\ud800":"int"}',
+    "{",
     '["int","str"]', '["float","str"]', '["null","null"]', '["int"]', "[]", "{}", "null", "[[],[]]", '[["list"],1]',
     '[["list"],"str"]', '[["list","int"],"str"]', '["decimal x","str"]', '["decimal 2","str"]', "[NaN,1e999]",
     '["null","\\ud800"]', '[{"\\ud800":"int"},"str"]', '[{"a":"int"},"str"]', "[" * 5000 + "]" * 5000,

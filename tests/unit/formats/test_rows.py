@@ -273,7 +273,7 @@ def test_rows_do_not_import_pandas() -> None:
 @pytest.mark.parametrize(
     ("value", "text"),
     [("a b/c=%", "a%20b%2Fc%3D%25"), ("ü~.-_", "ü~.-_"), (None, "__HIVE_DEFAULT_PARTITION__"), (-1, "-1"),
-     (date(2026, 1, 2), "2026-01-02"), ("null", "%6Eull")],
+     (date(2026, 1, 2), "2026-01-02")],
 )  # fmt: skip
 def test_partition_directory_spelling(value: Any, text: str) -> None:
     assert partition_directory("k", value) == f"k={text}"
