@@ -47,6 +47,7 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
 _CHILD_POLL_S = 0.01
 
 _watchdogs: dict[int, int] = {}  # The watchdog pipe, by owning pid, since each fork needs its own.
@@ -221,6 +222,14 @@ def wait_for_child() -> None:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
 
 
+def enlarge_pipe(fd: int) -> int:
+    """Raise a pipe's capacity if that is possible, and return the capacity that can be relied on."""
+    if LINUX:
+        with contextlib.suppress(OSError):  # The user's pipes have reached their memory limit.
+            return fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+    return 1 << 12
+
+
 def open_pid(pid: int) -> int | None:
     """Return a descriptor that becomes readable when `pid` exits, or None if that is unsupported."""
     if LINUX and hasattr(os, "pidfd_open"):
@@ -284,6 +293,22 @@ def descendants(pid: int) -> list[int]:
     for each in pids:
         pids += table.pop(each, ())
     return pids
+
+
+def group_alive(group: int) -> bool:
+    """Return whether a process group has a member that is not a zombie."""
+    try:
+        os.killpg(group, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:  # macOS raises it for a group of only zombies.
+        pass
+    for pids in _children_by_parent().values():
+        for pid in pids:
+            with contextlib.suppress(OSError):
+                if os.getpgid(pid) == group and process_alive(pid):
+                    return True
+    return False
 
 
 def _children_by_parent() -> dict[int, list[int]]:

@@ -206,6 +206,8 @@ class JobDefinition:
     rate_limit: float | None = None
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
     _graph: "tuple[StageNode, ...]" = field(default=(), repr=False)  # How `steps` connect. Set by GraphBuilder.
+    # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
+    _settings: Mapping[str, object] = field(default_factory=dict, repr=False, compare=False)
     _named: dict[tuple[int, str], InputFormat] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

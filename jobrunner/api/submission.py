@@ -34,7 +34,7 @@ from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job, step_codes
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
-from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, ReadContext
+from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext
 from jobrunner.formats.items import ITEMS_URL, Items
 from jobrunner.formats.registry import input_format, is_table, output_format, require_extras
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
@@ -139,6 +139,7 @@ def prepare(
     from jobrunner.storage.filesystem import use_config_dir
 
     slots = cache(slots)  # Query the cluster at most once.
+    settings = _with_job_settings(job, settings)
     use_config_dir(settings.storage.config_dir)
 
     job = request.applied_to(job)
@@ -248,6 +249,14 @@ def _check_extras(spec: "JobSpec") -> None:
     require_extras([*(source.format for source in spec.sources), *outputs])
 
 
+def _with_job_settings(job: JobDefinition, settings: Settings) -> Settings:
+    for key, value in job._settings.items():
+        section, _, name = key.partition(".")
+        changed = msgspec.structs.replace(getattr(settings, section), **{name: value})
+        settings = msgspec.structs.replace(settings, **{section: changed})
+    return settings
+
+
 def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
     """Check that the job may write its output. Return its canonical URL and its committer."""
     from jobrunner.commit.committer import OutputRequest
@@ -329,7 +338,7 @@ def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]
     from jobrunner.planner.build import logged_bytes_max
     from jobrunner.storage.listing import list_sources
 
-    by_name = {index for index, source in enumerate(spec.sources) if source.format.one_record_per_file}
+    by_name = {index for index, source in enumerate(spec.sources) if _shows_file_names(source.format)}
     sources = _file_urls(spec)
     if pipes := [url for urls in sources for url in urls if pipe_name(url)]:
         list_sources([[url for url in urls if url not in pipes] for urls in sources])  # Fail before consuming a pipe.
@@ -342,6 +351,10 @@ def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]
             files += list_splits(source.format, source.urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
+
+
+def _shows_file_names(format: InputFormat) -> bool:
+    return format.one_record_per_file or format.chooses_splits
 
 
 def _file_urls(spec: "JobSpec") -> list[tuple[str, ...]]:
@@ -400,7 +413,9 @@ def _check_sources(
     for index, (source, tasks) in enumerate(zip(spec.sources, spec.map_tasks, strict=True)):
         own: Sequence[InputFile] = [file for file in listing.files if file.source == index]
         context, function = _read_context(settings, tasks), job.sources[index].map
-        if not tasks or source.format.one_record_per_file:
+        if source.format.chooses_splits:
+            own, whole = _with_starts(own, source.format, context), set[int]()
+        elif not tasks or source.format.one_record_per_file:
             whole = check_files(own, source.format, context)
         else:
             task_bytes = max(1, sum(abs(file.bytes) for file in own) // tasks)
@@ -416,6 +431,18 @@ def _check_sources(
         unsplittable.update(len(files) + number for number in whole)
         files += own
     return msgspec.structs.replace(listing, files=tuple(files)), frozenset(unsplittable)
+
+
+def _with_starts(files: "Sequence[InputFile]", format: FileInputFormat, context: ReadContext) -> "list[InputFile]":
+    """Validate the files of a format that chooses its own splits, and record those."""
+    from jobrunner.api.input_check import check_files
+
+    if context.tasks:
+        size = sum(abs(file.bytes) for file in files) // context.tasks
+        context = msgspec.structs.replace(context, split_bytes=max(1, size))
+    whole = check_files(files, format, context)
+    starts = (tuple(format.split_starts(file, context)[: 1 if at in whole else None]) for at, file in enumerate(files))
+    return [msgspec.structs.replace(file, starts=own) for file, own in zip(files, starts, strict=True)]
 
 
 def _shared(file: "InputFile", format: FileInputFormat, task_bytes: int, is_whole: bool) -> "InputFile":

@@ -5,6 +5,7 @@
     jobs.py      jobs, status, kill, priority, history
     outputs.py   verify, recover, gc                web.py       ui, token
     doctor.py, kv.py, locks.py, logs.py, masters.py, replay.py, report.py, workers.py: the commands of the same name
+    compat.py    streaming, mrjob
     options.py   shared options                     connect.py   locates the cluster and its token
     target.py    imports the user's Job             stdio.py     handles closed or unwritable standard streams
     display.py   job progress and results           present.py   formats JSON objects and tables

@@ -102,6 +102,8 @@ _COMMANDS = {
     "run": "run.run",
     "submit": "run.submit",
     "wait": "run.wait",
+    "streaming": "compat.streaming",
+    "mrjob": "compat.mrjob",
     "jobs": "jobs.jobs",
     "status": "jobs.status",
     "kill": "jobs.kill",
@@ -125,6 +127,8 @@ _COMMANDS = {
     "workers": "workers.workers",
     "token": "web.token",
 }
+# The command parses Hadoop's options itself. With -h, an option such as -archives would count as several short ones.
+_FOREIGN_OPTIONS = {"ignore_unknown_options": True, "help_option_names": ["--help", "-help", "-info"]}
 OLD_COMMANDS = {"story": "history"}  # Old names still work, but --help omits them.
 
 
@@ -148,7 +152,8 @@ def make_app(only: str = "") -> typer.Typer:
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name, hidden=name in OLD_COMMANDS)
         else:
-            app.command(name, hidden=name in OLD_COMMANDS)(command)
+            parsing = _FOREIGN_OPTIONS if name == "streaming" else None
+            app.command(name, hidden=name in OLD_COMMANDS, context_settings=parsing)(command)
     return app
 
 

@@ -1,7 +1,7 @@
 """Options and arguments shared by several commands."""
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Annotated, Any, get_args, get_origin
 
@@ -55,9 +55,14 @@ JobArg = Annotated[
 class JobArguments(msgspec.Struct, frozen=True):
     """The arguments of `run` and `submit` that describe a job."""
 
-    target: str
+    target: str | Callable[[], Any]  # A front end gives a function that returns the `target.Target`.
     options: dict[str, Any]  # The run options that were given, not yet validated.
     overrides: dict[str, Any]  # The fields of Job that were given.
+
+    @property
+    def is_foreign(self) -> bool:
+        """True for a job that was written for Hadoop or mrjob, which print its counters at the end."""
+        return not isinstance(self.target, str)
 
 
 def _cluster_options(
@@ -173,6 +178,12 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
 
     before = [*_parameters(_job_positionals), *parameters, *overrides]
     return lambda command: _add_options(command, "arguments", make, before=before)
+
+
+def takes_options_of(other: Command, *, without: Container[str]) -> Callable[[Command], Command]:
+    """Add the parameters of another command, passed to the command as the dict `options`."""
+    after = [one for one in _parameters(other) if one.name not in without]
+    return lambda command: _add_options(command, "options", dict, after=after)
 
 
 def _run_option(name: str, option: Option, default_text: str, required: bool) -> inspect.Parameter:

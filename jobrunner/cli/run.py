@@ -205,7 +205,14 @@ def _run_embedded(
         built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)
         usable = _usable_slots(job, request, lambda: slots * launch["workers"])
         end = _run_built(cluster, built, usable, output="stdout" if prints else "")
-    _conclude(end.status, as_json=as_json, kept=end.kept, file_format=built.plan.output.format, prints=prints)
+    _conclude(
+        end.status,
+        as_json=as_json,
+        kept=end.kept,
+        file_format=built.plan.output.format,
+        prints=prints,
+        shows_counters=arguments.is_foreign,
+    )
 
 
 def _run_on_ray(
@@ -223,7 +230,7 @@ def _run_on_ray(
     job, request = _load(arguments)
     with _signals_as_interrupts(), prepare_on_ray(job, request, settings, launch) as (cluster, built):
         end = _run_built(cluster, built, _usable_slots(job, request, lambda: cluster.slots))
-    _conclude(end.status, as_json=as_json, kept=end.kept)
+    _conclude(end.status, as_json=as_json, kept=end.kept, shows_counters=arguments.is_foreign)
 
 
 def _usable_slots(job: "Job", request: "JobRequest", slots: Callable[[], int]) -> Callable[[], int]:
@@ -276,7 +283,15 @@ def _run_on_cluster(
         )
         file_format = output_format(job.output_format)
         handle, slots = submission.submit(client, job, request), _usable_slots(job, request, client.slots)
-        _follow(handle, where, timeout=None, as_json=as_json, file_format=file_format, slots=slots)
+        _follow(
+            handle,
+            where,
+            timeout=None,
+            as_json=as_json,
+            file_format=file_format,
+            slots=slots,
+            shows_counters=arguments.is_foreign,
+        )
 
 
 def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRequest]":
@@ -284,7 +299,7 @@ def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRe
     from jobrunner.api.submission import make_request
     from jobrunner.cli.target import load_target
 
-    target = load_target(arguments.target)
+    target = load_target(arguments.target) if isinstance(arguments.target, str) else arguments.target()
     job = _with_overrides(target.job, arguments.overrides)
     if prints and is_table(job.output_format):
         job = _with_overrides(job, {"output_format": "jsonl"})
@@ -311,6 +326,7 @@ def _follow(
     as_json: bool,
     file_format: OutputFormat | None = None,
     slots: Callable[[], int] = lambda: 0,
+    shows_counters: bool = False,
 ) -> None:
     from jobrunner.cli.display import IdleSlotsHint, make_display
 
@@ -327,7 +343,7 @@ def _follow(
         raise KeyboardInterrupt(
             f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
         ) from None
-    _conclude(status, as_json=as_json, where=where, file_format=file_format)
+    _conclude(status, as_json=as_json, where=where, file_format=file_format, shows_counters=shows_counters)
 
 
 def _conclude(
@@ -338,6 +354,7 @@ def _conclude(
     where: ClusterOptions | None = None,
     file_format: OutputFormat | None = None,
     prints: bool = False,
+    shows_counters: bool = False,
 ) -> None:
     """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status.
 
@@ -348,6 +365,7 @@ def _conclude(
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
     from jobrunner.errors import JobrunnerError
+    from jobrunner.functions.context import is_built_in
     from jobrunner.protocol.views import job_view
     from jobrunner.spec.file_counts import closing_lines
     from jobrunner.spec.params import unread_warnings
@@ -367,6 +385,9 @@ def _conclude(
         raise
     for line in (*closing_lines(status.counters, output_stays=not prints), *unread_warnings(status.counters)):
         print(f"jobrunner: {line}", file=sys.stderr)
+    for name, count in sorted(status.counters.items()) if shows_counters else ():
+        if not is_built_in(name):
+            print(f"jobrunner: counter {name} = {count}", file=sys.stderr)
     if prints:
         assert file_format is not None
         print_result(status.output, file_format)

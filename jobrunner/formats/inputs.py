@@ -168,6 +168,11 @@ class InputFormat:
     one_record_per_file: ClassVar[bool] = False  # Internal. Files are neither split nor opened, and empty ones count.
     required_extra: ClassVar[Extra | None] = None
 
+    @property
+    def chooses_splits(self) -> bool:
+        """True if `split_starts` replaces the planner's splits. Internal."""
+        return False
+
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         """Divide the job's input into splits, one per map task. Runs in the submitter.
 
@@ -208,6 +213,10 @@ class FileInputFormat(InputFormat):
 
     def open_unread(self, file: InputFile) -> RecordReader:
         """Return the record of a file without opening it. Internal, and replaces `read` if `one_record_per_file`."""
+        raise NotImplementedError
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        """Return the offsets at which a file's splits start. Internal, and called only if `chooses_splits`."""
         raise NotImplementedError
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:

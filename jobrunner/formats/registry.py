@@ -38,6 +38,7 @@ BUILT_IN = {
     "orc": "jobrunner.formats.orc:Orc",
     "warc": "jobrunner.formats.warc:Warc",
     "lines": "jobrunner.formats.text:Lines",
+    "hadoop": "jobrunner.formats.text:HadoopText",
     "records": "jobrunner.formats.fixed:Records",
     "sequence": "jobrunner.formats.sequence:SequenceFile",
     "files": "jobrunner.formats.whole_files:Files",

@@ -99,6 +99,25 @@ class Lines(msgspec.Struct, OutputFormat, frozen=True):
         return Text().dataset_format(types)
 
 
+class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
+    """Output only: Hadoop's TextOutputFormat. Nothing is escaped, and the names of the parts have no extension.
+
+    A line is `key<TAB>value`, or only one of them if the other is None. It is read back as a pair of strings.
+    """
+
+    extension = ""
+    is_text = has_line_per_record = True
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return LinesWriter(stream, b"\t")
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return (line.decode("utf-8", "surrogateescape").partition("\t")[::2] for line in split_lines(part.blocks()))
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        return Text().dataset_format(types)
+
+
 class NotingWriter(ChunkedWriter):
     """A writer that records key and value types, because its format loses them."""
 
@@ -186,16 +205,20 @@ class TextWriter(NotingWriter):
 
 
 class LinesWriter(ChunkedWriter):
-    """A writer of one line per pair: the key followed by the value, without a separator."""
+    """A writer of one line per pair: the key, the separator and the value. None is omitted with the separator."""
+
+    def __init__(self, stream: BinaryIO, separator: bytes = b"") -> None:
+        super().__init__(stream)
+        self._separator = separator
 
     def close(self) -> FileStats:
         return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader mistakes the lines for pairs.
 
     def _form(self, key: Any, value: Any) -> bytes:
-        line = as_bytes(key) + as_bytes(value)
+        line = as_bytes(key) + (b"" if key is None or value is None else self._separator) + as_bytes(value)
         if b"\n" in line:
             pair = key, value
-            raise BadOutput(f"{pair!r:.200} contains a newline, which output_format = lines cannot escape")
+            raise BadOutput(f"{pair!r:.200} contains a newline, which this output format cannot escape")
         return line
 
     def _write_chunk(self, forms: list[bytes]) -> None:
@@ -206,7 +229,9 @@ class LinesWriter(ChunkedWriter):
         if None in columns or not columns:
             return False
         empty, end = arrow.binary_scalar(b"", pa.large_binary()), arrow.binary_scalar(b"\n", pa.large_binary())
-        lines = pc.binary_join_element_wise(*[column.cast(pa.large_binary()) for column in columns], end, empty)
+        parts = [column.cast(pa.large_binary()) for column in columns]
+        parts[1:1] = [arrow.binary_scalar(self._separator, pa.large_binary())] * (len(parts) - 1)
+        lines = pc.binary_join_element_wise(*parts, end, empty)
         data = memoryview(lines.buffers()[2])[: int(pc.sum(pc.binary_length(lines)).as_py())]
         if np.count_nonzero(np.frombuffer(data, np.uint8) == 10) != len(keys):
             return False  # A value contains a newline. The fallback to pairs reports which one.

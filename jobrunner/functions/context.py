@@ -117,6 +117,7 @@ class Task:
     on_progress: Callable[[], None] = lambda: None
     counters: dict[str, Counter] = field(default_factory=dict)
     clock: Callable[[], float] = time.monotonic
+    plan: Any = None  # The JobPlan, for jobrunner's own functions.
     parameters: TaskParams = field(init=False)
     # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 _MARK = "__jobrunner_batch__"
 _BLOCKS_MARK = "__jobrunner_blocks__"
 _SPLIT_MARK = "__jobrunner_whole_split__"
+_TASK_MARK = "__jobrunner_whole_task__"
 
 Function = TypeVar("Function")
 
@@ -55,6 +56,21 @@ def blocks(function: Function) -> Function:
 
 def takes_blocks(function: Any) -> bool:
     return getattr(function, _BLOCKS_MARK, False) is True
+
+
+def whole_task(function: Function) -> Function:
+    """Mark a map or reduce function as taking an iterator over all record batches of a task, and yielding tables.
+
+    The batches of a reduce function have the columns `key` and `value`, and are sorted by key. Each column must hold
+    only strings, only bytes, only numbers or only None. A partition function with this mark takes a column of `bytes`
+    keys, and returns a numpy array. This is for jobrunner's own functions.
+    """
+    setattr(function, _TASK_MARK, True)
+    return batch(function)
+
+
+def takes_task(function: Any) -> bool:
+    return getattr(function, _TASK_MARK, False) is True
 
 
 def is_async(function: Any) -> bool:

@@ -27,7 +27,7 @@ import msgspec
 
 from jobrunner.errors import TaskError
 from jobrunner.functions.context import PROGRESS_S, task
-from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split
+from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split, takes_task
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count
 from jobrunner.functions.slot_state import slot_state
@@ -64,6 +64,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     counted: bool = False
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
+    per_task: bool = False  # A batch function that is called once, with an iterator of batches, and yields tables.
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -258,6 +259,7 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
         takes_split(instance),
         counted,
         is_async(instance),
+        per_task=takes_task(instance),
     )
 
 
@@ -306,6 +308,7 @@ def _prepare_routine(function: Any, counted: bool) -> UserFunction:
         whole=takes_split(function),
         counted=counted,
         is_async=is_async(function),
+        per_task=takes_task(function),
     )
 
 

@@ -120,6 +120,9 @@ def _source_splits(
     own = {number: file for number, file in enumerate(files) if file.source == source}
     if any(file.split is not None for file in own.values()):
         return [[FileRange(number, 0, 1)] for number in own]
+    if any(file.starts for file in own.values()):
+        ends = {number: pairwise((*file.starts, abs(file.bytes))) for number, file in own.items()}
+        return [[FileRange(number, start, end - start)] for number in own for start, end in ends[number]]
     if spec.map_tasks and (tasks := spec.map_tasks[source]):
         are_records = input_format(spec.sources[source].format).one_record_per_file
         return spread_splits(own, tasks, files_max=section.split_files_max, uncut=uncut, are_records=are_records)

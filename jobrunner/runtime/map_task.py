@@ -67,7 +67,7 @@ def run_map(
     failpoint("map.start")
     stage = plan.stage(run.start.attempt.stage)
     stopwatch.begin("fetch" if run.outputs else "map")
-    task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress)
+    task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
     if code.maps and stage.reads_splits:
         code = code.for_source(plan.source_of(plan.split_of(run.start.attempt)))
     try:
@@ -171,7 +171,9 @@ class MapRunner:
     def write_output(self, outputs: FinalOutputs) -> None:
         """Write the function's results to the job's output. Errors include the record position."""
         with self.locate_errors():
-            if self.function.batch:
+            if self.function.per_task:
+                self._written += outputs.write_columns(self.tables())
+            elif self.function.batch:
                 self._written += outputs.write_tables(self.tables())
             else:
                 outputs.write(self._meter.watch(self.results()))
@@ -191,6 +193,8 @@ class MapRunner:
 
     def tables(self) -> Iterator[Any]:
         """Yield the results of setup(), of the batch function for each batch, and of close()."""
+        if self.function.per_task:
+            return self.function.around(self.function.call(self._task_batches()))
         results = self._map_async() if self.function.is_async else self._map_batches()
         return self.function.around(chain.from_iterable(results))
 
@@ -324,6 +328,15 @@ class MapRunner:
                 self._cursor.leave()
                 self._records += count_lines(batch) if isinstance(batch, bytes) else len(batch)
                 self.task.progress()
+        self._leave_input()
+
+    def _task_batches(self) -> Iterator[Any]:
+        """Yield all batches. Errors have no position, because the function may have read far ahead."""
+        for source in self._input.batches():
+            for batch in phased("read", source.batches()):
+                self._records += len(batch)
+                self.task.progress()
+                yield batch
         self._leave_input()
 
     def _steps(self) -> Iterator[Iterator[Any]]:

@@ -201,6 +201,14 @@ class FinalOutputs:
             return self.write(chain.from_iterable(map(table_pairs, same_kind())))
         return self._write_rows(lambda buffer: deque(map(buffer.add_table, same_kind()), 0))
 
+    def write_columns(self, tables: Iterable[Any]) -> int:
+        """Write the pairs of a `whole_task` function, in columnar form if the format supports it. Count them."""
+        with self.writing_pairs() as writer:
+            for table in tables:
+                if not writer.write_columns(table.column("key"), table.column("value")):
+                    writer.write_pairs(table_pairs(table))
+        return writer.records
+
     @contextmanager
     def writing_pairs(self) -> Iterator[PartWriter]:
         """Open the part for at least one pair."""

@@ -17,6 +17,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
+from jobrunner.functions.decorators import takes_task
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
 from jobrunner.functions.user_function import BadPair, function_name
@@ -35,7 +36,7 @@ from jobrunner.shuffle.kernels.columns import plain_cells, plain_columns
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
 from jobrunner.shuffle.map_side.writer import NO_ROWS, MapOutputWriter, write_block
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
-from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
+from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows, reduce_tables
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
 
@@ -84,7 +85,7 @@ def run_reduce(
     failpoint("reduce.start")
     stopwatch.begin("fetch")
     scratch = Path(run.scratch)
-    task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress)
+    task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress, plan=plan)
     try:
         if _reads_side_partition(plan, run):
             return _write_side_partition(run, plan, task, on_fetched, storage)
@@ -174,6 +175,8 @@ def _reduce_to_output(
         ):
             if gives_rows(code.reduce) and not limits.sort_values:
                 records = _write_rows(outputs, reduce_rows(runs, code.reduce, limits, scratch))
+            elif takes_task(code.reduce):
+                records = outputs.write_columns(reduce_tables(runs, code.reduce, limits, scratch))
             else:
                 results = reduce_partition(runs, code.reduce, limits, scratch, groups)
                 records = outputs.write(ProgressMeter(task.progress).watch(results))
@@ -203,8 +206,10 @@ def _reduce_to_block(
             summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
         else:
             writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits, is_reduced=False)
-            pairs = reduce_partition(runs, code.reduce, limits, scratch, groups)
-            output.rows = writer.add(pairs, task.progress)
+            if takes_task(code.reduce):
+                output.rows = sum(map(writer.add_table, reduce_tables(runs, code.reduce, limits, scratch)))
+            else:
+                output.rows = writer.add(reduce_partition(runs, code.reduce, limits, scratch, groups), task.progress)
             side_partitions, has_side_rows = side.partitions()
             is_empty = writer.empty and not has_side_rows
             summary = NO_ROWS if is_empty else writer.finish(counters, fetched.input_digest, side_partitions)

@@ -42,6 +42,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     by_records: bool = False  # A byte range of this small file stands for the same share of its records.
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()
+    starts: tuple[int, ...] = ()  # Where its format has chosen to start each split. The file shares no task.
 
     @property
     def is_external(self) -> bool:

@@ -34,6 +34,9 @@ OUTPUTS: dict[str, list[dict[str, Any]]] = {
     "lines": [
         {"pairs": [("a", "b"), ("c", "")], "expected": ["ab", "c"], "reader": Text(), "detects_truncation": False}
     ],
+    "hadoop": [
+        {"pairs": [("a\\", 1), ("c", None)], "expected": ["a\\\t1", "c"], "reader": Text(), "detects_truncation": False}
+    ],
     "records": [{"format": Records(8), "pairs": FIXED, "reader": Records(8, 3)}],
 }
 SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-SnappyCodec.seq", "vints.seq"]

@@ -15,7 +15,7 @@ from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import Requirements, SideFile
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
 
-_ARCHIVES = (".zip", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
+_ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
 _NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
 _LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A built package with optional extras.
 _DEPTH_MAX = 20

@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from jobrunner.arrow import number_column, numbers_of
 from jobrunner.errors import TaskError
-from jobrunner.functions.keys import normalize_key
+from jobrunner.functions.keys import normalize_key, without_tags
 from jobrunner.functions.user_function import BadResult, prepare_function, reducer_number
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
@@ -104,6 +104,8 @@ class PartitionFunction:
 
     def numbers(self, keys: KeyColumns) -> "np.ndarray[Any, np.dtype[np.uint32]]":
         """Return the reducer of each key. Raises BadResult."""
+        if self._function.per_task:  # One of jobrunner's own, which takes a column of bytes.
+            return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
         call = self._function.call if keys.originals is None else self._call_normalized
         numbers, reducers = [], self._reducers
         for key in keys.to_list():

@@ -6,11 +6,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
+
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
 from jobrunner.functions.user_function import prepare_function
 from jobrunner.shuffle.files.merge import fold_batches, merge_all, sort_group
 from jobrunner.shuffle.files.runs import Run
-from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, keys_of, rows_bytes, values_list
+from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, keys_of, plain_columns, rows_bytes, values_list
 from jobrunner.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorted, vectorises
 from jobrunner.shuffle.kernels.groups import Groups, with_first_keys
 from jobrunner.shuffle.kernels.sorting import sort_order, sorted_chunks
@@ -43,6 +45,19 @@ def reduce_rows(
     if isinstance(reducer, BuiltinReducer):
         return _folded_runs(runs, reducer, limits, scratch)
     return with_first_keys(merge_all(runs, limits, scratch))
+
+
+def reduce_tables(runs: Sequence[Run], reducer: Any, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
+    """Yield the tables of a `whole_task` reduce function."""
+
+    def batches() -> Iterator[Any]:
+        for rows in merge_all(runs, limits, scratch):
+            columns = plain_columns(rows)
+            assert columns is not None, "a whole_task function needs plain keys and values"
+            yield pa.record_batch(list(columns), ["key", "value"])
+
+    function = prepare_function(reducer)
+    return function.around(function.call(batches()))
 
 
 def gives_rows(reducer: Any) -> bool:

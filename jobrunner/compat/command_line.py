@@ -1,0 +1,87 @@
+"""The syntax of Hadoop Streaming's command line. It is parsed before a cluster starts, so it imports little."""
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from jobrunner.errors import SpecError
+from jobrunner.spec.setting_keys import nearest
+
+_SINGLE = ("output", "mapper", "reducer", "combiner", "partitioner", "numReduceTasks", "inputformat", "outputformat",
+           "io", "fs", "dfs", "inputreader")  # fmt: skip
+_REPEATED = ("D", "jobconf", "conf", "additionalconfspec", "cmdenv", "files", "archives")
+_LISTS = ("input", "file", "cacheFile", "cacheArchive")  # These take any number of values.
+IGNORED = ("libjars", "jt", "mapdebug", "reducedebug", "tokenCacheFile")
+IGNORED_FLAGS = ("lazyOutput", "background", "verbose", "debug")
+_OPTIONS = (*_SINGLE, *_REPEATED, *_LISTS, *IGNORED, *IGNORED_FLAGS)
+_BRACES = re.compile(r"\{([^{}]*)\}")
+
+
+class CommandLine(msgspec.Struct, frozen=True):
+    """The values of each option, by its name without the dash."""
+
+    values: dict[str, list[str]]
+
+    @classmethod
+    def parse(cls, words: Sequence[str]) -> "CommandLine":
+        """Parse the arguments of `mapred streaming`, in any order. Raises SpecError."""
+        values, rest = dict[str, list[str]](), list(reversed(words))
+        while rest:
+            word = rest.pop()
+            if word.startswith("-D") and word != "-D":
+                rest.append(word[2:])
+                word = "-D"
+            name = word.lstrip("-")
+            if name == word or name not in _OPTIONS:
+                hint = nearest(name, _OPTIONS) if name != word else "; quote a command that has arguments"
+                raise SpecError(f"found {word!r}, allowed: an option of Hadoop Streaming or of jobrunner{hint}")
+            known = values.setdefault("D" if name == "jobconf" else name, [])
+            if name in IGNORED_FLAGS:
+                continue
+            if not rest or (rest[-1].startswith("-") and rest[-1].lstrip("-") in _OPTIONS):
+                raise SpecError(f"{word}: found no value, allowed: one")
+            known.append(rest.pop())
+            if name in _SINGLE and len(set(known)) > 1:
+                raise SpecError(f"{word}: found both {known[0]!r} and {known[-1]!r}, allowed: one value")
+            while name in _LISTS and rest and not rest[-1].startswith("-"):
+                known.append(rest.pop())
+        if "input" not in values:
+            raise SpecError("-input: found none, allowed: at least one file, glob, directory or URL")
+        return cls(values)
+
+    def one(self, name: str) -> str | None:
+        return self.values[name][0] if name in self.values else None
+
+    def all(self, *names: str) -> list[str]:
+        return [value for name in names for value in self.values.get(name, ())]
+
+    def assignments(self, name: str) -> list[tuple[str, str]]:
+        """Return the values of an option that takes NAME=VALUE. Raises SpecError."""
+        if wrong := [text for text in self.all(name) if text.find("=") < 1]:
+            raise SpecError(f"-{name}: found {wrong[0]!r}, allowed: NAME=VALUE")
+        return [(key, value) for key, _, value in (text.partition("=") for text in self.all(name))]
+
+    @property
+    def inputs(self) -> list[str]:
+        return [plain_path(url) for value in self.all("input") for url in _expand(value)]
+
+    @property
+    def output(self) -> str | None:
+        return None if (url := self.one("output")) is None else plain_path(url)
+
+
+def plain_path(url: str) -> str:
+    """Convert the forms of URLs that only Hadoop uses."""
+    return re.sub("^s3[an]://", "s3://", re.sub("^file:/(?!/)", "/", url))
+
+
+def _expand(paths: str) -> Iterator[str]:
+    """Split a list of paths at commas, and expand {a,b} in each, as Hadoop's globs do."""
+    for path in filter(None, re.split(r",(?![^{]*\})", paths) if not os.path.exists(paths) else [paths]):
+        if (match := _BRACES.search(path)) and not os.path.exists(path):
+            for choice in match[1].split(","):
+                yield from _expand(path[: match.start()] + choice + path[match.end() :])
+        else:
+            yield path

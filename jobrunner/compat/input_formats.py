@@ -1,0 +1,211 @@
+"""Hadoop's input formats. Their batches have one column, `line`, with the terminated lines that the mapper reads.
+
+As in Hadoop, a task reads from one file only, so that the environment can name it, and an empty file has a task too.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, BinaryIO
+
+import msgspec
+
+from jobrunner.compat.java_classes import java_double
+from jobrunner.compat.lines import (
+    INTERNAL_SEPARATOR,
+    Fields,
+    block_of,
+    joined,
+    split_lines,
+    unterminated,
+    with_newlines,
+)
+from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.encoding import HEAD_BYTES, recognise
+from jobrunner.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, SeekingFormat
+from jobrunner.formats.lazy import arrow, np, pa
+from jobrunner.formats.lines import BatchReader, LineFormat
+from jobrunner.formats.sequence import SequenceFile, read_header
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.filesystem import open_input, read_exactly, read_head
+from jobrunner.storage.urls import shown_url
+
+_SCAN_BYTES = 1 << 20
+_SLOP = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
+
+
+def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Sequence[int]:
+    count = min(math.ceil(file.bytes / split_bytes - _SLOP), file.bytes // split_bytes_min)
+    return [file.bytes * number // count for number in range(count)] if count > 1 else [0]
+
+
+def _batch_of(block: bytes) -> Any:
+    return pa.RecordBatch.from_arrays([split_lines(block)], ["line"])
+
+
+class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
+    """TextInputFormat and its relatives.
+
+    separator:      Precedes the value. None omits the key.
+    key_separator:  Ends the key within a line, as in KeyValueTextInputFormat. None: the key is the line's offset.
+    lines_per_task: Set for NLineInputFormat.
+    delimiter:      Ends a record, instead of a line terminator. Such a file is not split.
+    shares_tasks:   True for CombineTextInputFormat.
+    splits_at_cr:   If true, a carriage return ends a line.
+    """
+
+    separator: bytes | None = None
+    key_separator: bytes | None = None
+    lines_per_task: int = 0
+    delimiter: bytes = b""
+    shares_tasks: bool = False
+    splits_at_cr: bool = True
+    split_bytes_min: int = 1
+    encoding: str = ""
+
+    @property
+    def allows_splits(self) -> bool:
+        return not self.delimiter
+
+    @property
+    def chooses_splits(self) -> bool:
+        return not self.shares_tasks
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return _TextReader(stream, byte_range, self)
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        if not self.lines_per_task:
+            return _equal_starts(file, context.split_bytes, self.split_bytes_min)
+        if file.bytes < 0 or recognise(read_head(file.url, HEAD_BYTES), file.url, encoding=context.encoding).whole:
+            raise SpecError(f"input: found {shown_url(file.url)}, allowed with NLineInputFormat: uncompressed UTF-8")
+        starts, position, lines = [0], 0, 0
+        with open_input(file.url) as stream:
+            while data := read_exactly(stream, _SCAN_BYTES):
+                ends = [position + match.end() for match in re.finditer(b"\n", data)]
+                starts += ends[-(lines + 1) % self.lines_per_task :: self.lines_per_task]
+                position, lines = position + len(data), lines + len(ends)
+        return [start for start in starts if start < file.bytes]
+
+
+class _TextReader(BatchReader):
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, format: TextLines) -> None:
+        super().__init__(stream, byte_range)
+        self._format = format
+
+    def batches(self) -> Iterator[Any]:
+        return map(_batch_of, self._delimited() if self._format.delimiter else self._terminated())
+
+    def position(self, line: int) -> Any:
+        return None
+
+    def _terminated(self) -> Iterator[bytes]:
+        format = self._format
+        for data in self._read_range():
+            data = data if data.endswith(b"\n") else data + b"\n"
+            block = with_newlines(data) if format.splits_at_cr else data
+            if format.key_separator is not None:
+                keys, values = Fields(format.key_separator).split(split_lines(block))
+                yield self._with_keys(keys, values)
+            elif format.separator is None:
+                yield block
+            else:
+                codes = np.frombuffer(data, np.uint8)
+                is_end = codes[:-1] == 10
+                if format.splits_at_cr:
+                    is_end |= (codes[:-1] == 13) & (codes[1:] != 10)
+                starts = np.append(0, np.flatnonzero(is_end) + 1)
+                yield self._with_keys(self._offsets(self._offset + starts), unterminated(split_lines(block)))
+
+    def _delimited(self) -> Iterator[bytes]:
+        delimiter, held, start = self._format.delimiter, b"", 0
+
+        def lines(records: list[bytes]) -> bytes:
+            sizes = np.fromiter(map(len, records), np.int64) + len(delimiter)
+            offsets = self._offsets(self._text.first + start + np.cumsum(sizes) - sizes)
+            return self._with_keys(offsets, arrow.binary_column(records))
+
+        for data in self._read_range():
+            data = held + data
+            *records, held = data.split(delimiter)
+            if records:
+                yield lines(records)
+            start += len(data) - len(held)
+            if len(held) > self._line_bytes_max:
+                self._refuse_long_line(start)
+        if held:
+            yield lines([held])
+
+    def _offsets(self, offsets: Any) -> Any:
+        """Format offsets as a column. The first line starts at 0, even after a byte order mark."""
+        offsets = np.where(offsets == self._text.first, 0, offsets).astype(np.int64)
+        return arrow.number_column(offsets).cast(pa.string()).view(pa.binary())
+
+    def _with_keys(self, keys: Any, values: Any) -> bytes:
+        separator = self._format.separator
+        return block_of(joined(values, b"\n") if separator is None else joined(keys, separator, values, b"\n"))
+
+
+class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
+    """SequenceFileInputFormat, or SequenceFileAsTextInputFormat if `as_text`. `separator` is that of TextLines."""
+
+    separator: bytes | None
+    as_text: bool
+    split_bytes_min: int = 1
+
+    chooses_splits = True
+    head_bytes = SequenceFile.head_bytes
+    description = SequenceFile.description
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        SequenceFile().validate(file, head)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {}
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        return _equal_starts(file, context.split_bytes, self.split_bytes_min)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterator[Any]:
+        header = read_header(stream)
+        stream.seek(0)
+        for pairs in SequenceFile().read(stream, byte_range):
+            block = io.BytesIO()
+            for key, value in pairs:
+                key, value = self._text(key, header.key), self._text(value, header.value)
+                if self.separator == INTERNAL_SEPARATOR and re.search(b"[\r\n]", key + value):
+                    url = byte_range.file.url
+                    what = f"the record with key {key!r:.100} has a line break, allowed: only with a -mapper program"
+                    raise BadInput(f"{shown_url(url)}: {what}", url=url, offset=byte_range.start)
+                block.write(value + b"\n" if self.separator is None else key + self.separator + value + b"\n")
+            yield _batch_of(block.getvalue())
+
+    def _text(self, value: Any, writable: str) -> bytes:
+        """Format a value as its Writable does."""
+        if isinstance(value, bytes):
+            return value.hex(" ").encode() if self.as_text else value
+        if isinstance(value, float):
+            value = java_double(float(str(np.float32(value))) if writable == "FloatWritable" else value)
+        elif value is None or isinstance(value, bool):
+            value = "(null)" if value is None else str(value).lower()
+        return str(value).encode("utf-8", "surrogateescape")
+
+
+class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
+    """One task for each file, which opens the file itself."""
+
+    chooses_splits = True
+    decompress = False
+    head_bytes = 0
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        return set()
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        return [0]
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
+        return ()

@@ -1,0 +1,139 @@
+"""Filters that stand in for Hadoop's own mapper and reducer classes.
+
+They read and write lines in which INTERNAL_SEPARATOR separates the key from the value.
+"""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from decimal import Decimal
+from functools import reduce
+from itertools import islice
+from operator import add
+
+import msgspec
+
+from jobrunner.compat.lines import INTERNAL_FIELDS, INTERNAL_SEPARATOR, groups_of, runs_of
+from jobrunner.compat.workspace import Workspace
+from jobrunner.errors import Fatal, SpecError
+
+_BLOCK_LINES = 1_024
+_FIELD_RANGE = re.compile(r"(\d{1,4})|(\d{0,4})-(\d{0,4})", re.ASCII)
+
+
+def java_double(number: float) -> str:
+    """Format a number as Java's Double.toString() does."""
+    if not math.isfinite(number):
+        return "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"
+    if number == 0 or 1e-3 <= abs(number) < 1e7:
+        return repr(number)
+    sign, digits, _ = (exact := Decimal(repr(number))).as_tuple()
+    text = "".join(map(str, digits)).rstrip("0")
+    return f"{'-' * sign}{text[0]}.{text[1:] or 0}E{exact.adjusted()}"
+
+
+def _java_order(value: bytes) -> bytes:
+    return value.decode("utf-8", "replace").encode("utf-16-be")
+
+
+def _histogram(values: Iterator[bytes]) -> bytes:
+    """Describe the frequencies of values: their number, minimum, median, maximum, mean and standard deviation."""
+    frequencies = Counter[bytes]()
+    for value, repeats in Counter(values).items():
+        item, tab, count = value.rpartition(b"\t")
+        frequencies[item if tab else value] += repeats * (int(count) if tab else 1)
+    counts = sorted(frequencies.values())
+    mean = sum(counts) / len(counts)
+    deviation = math.sqrt(reduce(add, ((count - mean) * (count - mean) for count in counts)) / len(counts))
+    report = len(counts), counts[0], counts[len(counts) // 2], counts[-1], java_double(mean), java_double(deviation)
+    return "\t".join(map(str, report)).encode()
+
+
+_AGGREGATORS: dict[str, Callable[[Iterator[bytes]], bytes]] = {
+    "LongValueSum": lambda values: b"%d" % sum(map(int, values)),
+    "LongValueMax": lambda values: b"%d" % max(map(int, values)),
+    "LongValueMin": lambda values: b"%d" % min(map(int, values)),
+    "DoubleValueSum": lambda values: java_double(reduce(add, map(float, values), 0.0)).encode(),
+    "StringValueMax": lambda values: max(values, key=_java_order),
+    "StringValueMin": lambda values: min(values, key=_java_order),
+    "UniqValueCount": lambda values: b"%d" % len(set(values)),
+    "ValueHistogram": _histogram,
+}
+_BY_LOWER_CASE = {name.lower().encode(): function for name, function in _AGGREGATORS.items()}
+
+
+def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+    """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`. Raises Fatal."""
+
+    def lines() -> Iterator[bytes]:
+        for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):
+            kind, colon, name = key.partition(b":")
+            aggregator = _BY_LOWER_CASE.get(kind.lower()) if colon else None
+            if aggregator is None:
+                allowed = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
+                raise Fatal(f"reducer aggregate: found the key {key!r:.200}, allowed: {allowed}")
+            try:
+                yield name + INTERNAL_SEPARATOR + aggregator(values) + b"\n"
+            except ValueError as error:
+                raise Fatal(f"reducer aggregate: a value of the key {key!r:.200} is not a number: {error}") from None
+
+    return _in_blocks(lines())
+
+
+def _in_blocks(lines: Iterator[bytes]) -> Iterator[bytes]:
+    while block := b"".join(islice(lines, _BLOCK_LINES)):
+        yield block
+
+
+class FieldSelection(msgspec.Struct, frozen=True):
+    """FieldSelectionMapReduce, which forms the key and the value from fields that count from 0.
+
+    A key or value without selected fields is None. `rest` is the field from which on all belong to the value, or None.
+    """
+
+    is_mapper: bool
+    separator: bytes
+    key: tuple[int, ...]
+    value: tuple[int, ...]
+    rest: int | None
+
+    @classmethod
+    def parse(cls, name: str, spec: str, separator: bytes, *, is_mapper: bool) -> "FieldSelection":
+        """Parse the property `name`, such as "2,0-1:3-". Raises SpecError."""
+        key, value, *_ = (*spec.split(":"), "")
+        (key_fields, _), (value_fields, rest) = _parse_fields(name, key), _parse_fields(name, value)
+        if not is_mapper and not (key_fields and (value_fields or rest is not None)):
+            raise SpecError(f"{name}: found {spec!r}, allowed: fields for both the key and the value, such as 0:1-")
+        return cls(is_mapper, separator, key_fields, value_fields, rest)
+
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+        for block in blocks:  # The mapper joins its key and value without a separator, as in Hadoop.
+            lines = block.replace(INTERNAL_SEPARATOR, b"" if self.is_mapper else self.separator).split(b"\n")
+            yield b"".join(map(self._select, lines[:-1]))
+
+    def _select(self, line: bytes) -> bytes:
+        fields = line.split(self.separator)
+        while line and fields and not fields[-1]:  # Like Java's String.split().
+            fields.pop()
+
+        def pick(numbers: Iterable[int]) -> list[bytes]:
+            return [fields[number] if number < len(fields) else b"" for number in numbers]
+
+        key, value = pick(self.key), pick(self.value) + ([] if self.rest is None else fields[self.rest :])
+        if not self.key:
+            key, value = value, []
+        return self.separator.join(key) + INTERNAL_SEPARATOR + self.separator.join(value) + b"\n"
+
+
+def _parse_fields(name: str, spec: str) -> tuple[tuple[int, ...], int | None]:
+    """Return the listed fields, and the start of the last open range."""
+    fields, rest = list[int](), None
+    for item in filter(None, spec.split(",")):
+        if not (match := _FIELD_RANGE.fullmatch(item)):
+            raise SpecError(f"{name}: found {item!r}, allowed: N, N-M or N-")
+        if match[1] or match[3]:
+            fields += range(int(match[1] or match[2] or 0), int(match[1] or match[3]) + 1)
+        else:
+            rest = int(match[2] or 0)
+    return tuple(fields), rest

@@ -1,0 +1,173 @@
+"""Hadoop's HashPartitioner, KeyFieldBasedPartitioner and KeyFieldBasedComparator, for columns of keys.
+
+The shuffle sorts by bytes, so a comparator becomes an encoding whose bytes sort in the comparator's order:
+
+    shuffle key = each compared part of the key │ the whole key, which breaks ties │ the partitioner's hash
+
+Without a comparator, the shuffle key is the key itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import Any
+
+import msgspec
+
+from jobrunner.compat.lines import cells, column_of, contents, find_separator, joined, spans, trailing_numbers
+from jobrunner.errors import SpecError
+from jobrunner.formats.lazy import arrow, np, pa, pc
+from jobrunner.functions.decorators import whole_task
+
+logger = logging.getLogger(__name__)
+
+_POSITIVE = r"(0*[1-9]\d{0,8})"
+_KEY = re.compile(rf"{_POSITIVE}(?:\.{_POSITIVE})?([nr]*)(?:,(\d{{1,9}})(?:\.(\d{{1,9}}))?([nr]*))?", re.ASCII)
+_NUMBER = r"^[ \t]*(?P<sign>-?)0*(?P<whole>[0-9]*)(?:\.(?P<fraction>[0-9]*[1-9]))?"
+
+
+class KeyPart(msgspec.Struct, frozen=True):
+    """A -k option. Fields and bytes count from 1, and 0 means the last one."""
+
+    first_field: int = 1
+    first_byte: int = 1
+    last_field: int = 0
+    last_byte: int = 0
+    flags: str = ""  # "n" compares numbers, and "r" reverses the order.
+
+    def locate(self, data: Any, offsets: Any, separator: bytes) -> tuple[Any, Any, Any]:
+        """Return the start and end of this part in each key, and whether the key has it."""
+        starts, ends = offsets[:-1].astype(np.int64), offsets[1:]
+
+        def field_start(number: int) -> Any:
+            if number == 1:
+                return starts
+            return find_separator(data, separator, starts, ends, number - 1)[0] + len(separator)
+
+        first = np.minimum(field_start(self.first_field) + self.first_byte - 1, ends)
+        if not self.last_field:
+            last = ends
+        elif self.last_byte:
+            last = field_start(self.last_field) + self.last_byte
+        else:
+            last, _ = find_separator(data, separator, starts, ends, self.last_field)
+        return first, np.clip(last, first, ends), first < ends
+
+
+def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
+    """Parse options in the style of sort(1), such as "-k1,1 -k2,2nr". `name` is their property. Raises SpecError."""
+    parts, flags, words = [], "", iter(options.split())
+    for word in words:
+        if word in ("-n", "-r", "-nr"):
+            flags += word[1:]
+        elif not word.startswith("-k"):
+            logger.warning("%s: %s is ignored, as in Hadoop, which knows only -k, -n, -r and -nr", name, word)
+        elif match := _KEY.fullmatch(word[2:] or next(words, "")):
+            field, byte, own, last_field, last_byte, more = match.groups("")
+            parts.append(KeyPart(int(field), int(byte or 1), int(last_field or 0), int(last_byte or 0), own + more))
+        else:
+            raise SpecError(f"{name}: found {options!r}, allowed: -kFIELD[.BYTE][,FIELD[.BYTE]], each with n or r")
+    if options and not parts:
+        parts.append(KeyPart())
+    return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)
+
+
+@whole_task
+class Shuffling(msgspec.Struct, frozen=True):
+    """The order of keys and their assignment to reducers. An instance is the partition function of its step.
+
+    separator:    Separates the fields of a key.
+    compared:     The comparator's options. Empty: keys sort by their bytes.
+    hashed:       The options of KeyFieldBasedPartitioner, or None for HashPartitioner.
+    """
+
+    separator: bytes = b"\t"
+    compared: tuple[KeyPart, ...] = ()
+    hashed: tuple[KeyPart, ...] | None = None
+
+    def __call__(self, shuffle_keys: Any, reducers: int) -> Any:
+        """Return the reducer of each shuffle key."""
+        return (trailing_numbers(shuffle_keys) if self.compared else self._hashes(shuffle_keys)) % reducers
+
+    def shuffle_keys(self, keys: Any) -> Any:
+        """Encode a non-empty column of keys for the shuffle."""
+        if not self.compared:
+            return keys
+        data, offsets = contents(keys)
+        encoded = []
+        for part in self.compared:
+            starts, ends, is_present = part.locate(data, offsets, self.separator)
+            encode = _encode_numbers if "n" in part.flags else _encode_texts
+            column = joined(cells(is_present.astype(np.uint8)), encode(spans(data, starts, ends)))
+            encoded.append(_inverted(column, np.ones(len(keys), bool)) if "r" in part.flags else column)
+        return joined(*encoded, _encode_texts(keys), cells(self._hashes(keys).astype(">u4")))
+
+    def _hashes(self, keys: Any) -> Any:
+        """Return Java's hash of each key without the sign bit."""
+        if self.hashed is None:  # Text.hashCode()
+            data, offsets = contents(keys)
+            hashes = _extend_hashes(np.ones(len(keys), np.uint32), data.view(np.int8), offsets[:-1], offsets[1:])
+        elif not self.hashed:  # String.hashCode(), which hashes UTF-16.
+            data, offsets = contents(keys)
+            if (data > 127).any():
+                data, offsets = contents(_recoded(keys, "utf-16-le"))
+                data, offsets = data.view("<u2"), offsets // 2
+            hashes = _extend_hashes(np.zeros(len(keys), np.uint32), data, offsets[:-1], offsets[1:])
+        else:
+            data, offsets = contents(keys if _is_utf8(keys) else _recoded(keys, "utf-8"))
+            hashes = np.zeros(len(keys), np.uint32)
+            for part in self.hashed:
+                starts, ends, _ = part.locate(data, offsets, self.separator)
+                hashes = _extend_hashes(hashes, data.view(np.int8), starts, ends)
+        return hashes & np.uint32(0x7FFFFFFF)
+
+
+def _extend_hashes(hashes: Any, units: Any, starts: Any, ends: Any) -> Any:
+    """Apply `hash = 31 * hash + unit` modulo 2**32 for each unit of each span.
+
+    31 has an inverse modulo 2**32, so a span's contribution is a difference of two prefix sums, scaled by a power.
+    """
+
+    def powers(base: int) -> Any:
+        factors = np.full(len(units) + 1, base, np.uint32)
+        factors[0] = 1
+        return np.cumprod(factors, out=factors)
+
+    sums = powers(pow(31, -1, 1 << 32))
+    sums[1:] *= units.astype(np.uint32)
+    np.cumsum(sums, out=sums)
+    scales = powers(31)
+    return hashes * scales[ends - starts] + (sums[ends] - sums[starts]) * scales[ends]
+
+
+def _is_utf8(keys: Any) -> bool:
+    try:
+        keys.cast(pa.string())
+    except pa.ArrowInvalid:
+        return False
+    return True
+
+
+def _recoded(keys: Any, encoding: str) -> Any:
+    """Convert keys as Java's Text.toString() does, which replaces undecodable bytes."""
+    return arrow.binary_column([key.decode("utf-8", "replace").encode(encoding) for key in keys.to_pylist()])
+
+
+def _inverted(column: Any, rows: Any) -> Any:
+    """Invert the bits of the selected rows, which reverses their order if none is a prefix of another."""
+    data, offsets = contents(column)
+    return column_of(data ^ np.repeat(rows.astype(np.uint8) * np.uint8(255), np.diff(offsets)), offsets)
+
+
+def _encode_texts(texts: Any) -> Any:
+    """Terminate each row so that the order is preserved and no row is a prefix of another."""
+    return joined(pc.replace_substring(texts, b"\0", b"\0\xff"), b"\0\0")
+
+
+def _encode_numbers(texts: Any) -> Any:
+    """Encode the decimal number at the start of each row in numeric order. A row without one counts as 0."""
+    sign, whole, fraction = pc.extract_regex(texts, _NUMBER).flatten()
+    signs, digits, decimals = (np.diff(contents(column)[1]) for column in (sign, whole, fraction))
+    is_negative = (signs > 0) & (digits + decimals > 0)
+    return _inverted(joined(b"\xff", cells(digits.astype(">u4")), whole, fraction, b"\0"), is_negative)

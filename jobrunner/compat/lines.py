@@ -1,0 +1,192 @@
+"""Vectorized operations on lines.
+
+A block is non-empty bytes that consist of whole lines, each terminated by \\n. A column is a pa.BinaryArray. The rows
+of a column of lines include their terminators, so its data is a block again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, groupby
+from operator import itemgetter
+from typing import Any
+
+import msgspec
+
+from jobrunner.errors import TaskError
+from jobrunner.formats.lazy import arrow, np, pa, pc
+
+BLOCK_BYTES = 1 << 20
+# Separates key and value where no program sees them. Unlike a tab it cannot occur in a key, because it ends a line.
+INTERNAL_SEPARATOR = b"\r"
+
+_RUN_LINES = 256  # `runs_of` cuts longer groups, so that a slow consumer can report progress in between.
+
+
+def whole_lines(pieces: Iterable[bytes], line_bytes_max: int) -> Iterator[bytes]:
+    """Regroup arbitrary bytes into blocks, terminating the last line if necessary. Raises TaskError."""
+    held, held_bytes = list[bytes](), 0
+    for piece in pieces:
+        if cut := piece.rfind(b"\n") + 1:
+            yield b"".join([*held, piece[:cut]])
+            held, held_bytes = [], 0
+        if cut < len(piece):
+            held.append(piece[cut:])
+            held_bytes += len(piece) - cut
+            if held_bytes > line_bytes_max:
+                raise TaskError(f"a line of output is longer than input.line_bytes_max = {line_bytes_max} bytes")
+    if held:
+        yield b"".join([*held, b"\n"])
+
+
+def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
+    """Regroup blocks so that each ends with the line that reaches `size` bytes.
+
+    The result depends only on the lines and not on how a pipe delivered them, so all attempts of a task agree.
+    """
+    held, held_bytes = list[bytes](), 0
+    for block in blocks:
+        start = 0
+        while held_bytes + len(block) - start >= size:
+            end = block.index(b"\n", start + size - held_bytes - 1) + 1
+            whole, held, held_bytes, start = b"".join([*held, block[start:end]]), [], 0, end
+            yield whole
+        if start < len(block):
+            held.append(block[start:])
+            held_bytes += len(block) - start
+    if held:
+        whole, held = b"".join(held), []
+        yield whole
+
+
+def with_newlines(block: bytes) -> bytes:
+    """Replace \\r\\n and a lone \\r, both of which end a line in Hadoop, with \\n."""
+    return block.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in block else block
+
+
+def column_of(data: Any, offsets: Any) -> Any:
+    """Return the column whose row i is data[offsets[i]:offsets[i + 1]], without copying `data`."""
+    buffers = [None, pa.py_buffer(np.ascontiguousarray(offsets, np.int32)), pa.py_buffer(data)]
+    return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, buffers)
+
+
+def split_lines(block: bytes) -> Any:
+    """Return the lines of a block as a column."""
+    ends = np.flatnonzero(np.frombuffer(block, np.uint8) == 10)
+    offsets = np.zeros(len(ends) + 1, np.int32)
+    np.add(ends, 1, out=offsets[1:], casting="unsafe")
+    return column_of(block, offsets)
+
+
+def contents(column: Any) -> tuple[Any, Any]:
+    """Return the bytes of a column as a uint8 array, and the offsets of its rows in that array, including the end."""
+    _, ends, data = column.buffers()
+    offsets = np.frombuffer(ends, np.int32, len(column) + 1, 4 * column.offset)
+    return np.frombuffer(data or b"", np.uint8)[offsets[0] : offsets[-1]], offsets - offsets[0]
+
+
+def block_of(column: Any) -> bytes:
+    """Concatenate the rows of a column."""
+    block: bytes = contents(column)[0].tobytes()
+    return block
+
+
+def cells(numbers: Any) -> Any:
+    """Return the bytes of each number in a numpy array as a column."""
+    return column_of(numbers.view(np.uint8), np.arange(len(numbers) + 1) * numbers.itemsize)
+
+
+def trailing_numbers(column: Any) -> Any:
+    """Return the last four bytes of each row as a big-endian number."""
+    data, offsets = contents(column)
+    return data[offsets[1:, None] + np.arange(-4, 0)].view(">u4")[:, 0]
+
+
+def spans(data: Any, starts: Any, ends: Any) -> Any:
+    """Return the column whose row i is data[starts[i]:ends[i]]. The spans must be in order, and must not overlap."""
+    cuts = np.empty(2 * len(starts), np.int32)
+    cuts[0::2], cuts[1::2] = starts, ends
+    return column_of(data, cuts).take(arrow.number_column(np.arange(0, len(cuts), 2, dtype=np.int32)))
+
+
+def unterminated(lines: Any) -> Any:
+    """Return a column of lines without their terminators."""
+    data, offsets = contents(lines)
+    return spans(data, offsets[:-1], offsets[1:] - 1)
+
+
+def joined(*parts: Any) -> Any:
+    """Concatenate columns of equal length and constant bytes, row by row."""
+    columns = [arrow.binary_scalar(part) if isinstance(part, bytes) else part for part in (*parts, b"")]
+    return pc.binary_join_element_wise(*columns)
+
+
+def find_separator(data: Any, separator: bytes, starts: Any, ends: Any, count: int) -> tuple[Any, Any]:
+    """Return the offset of the `count`th separator in each span of `data`, and whether the span has that many.
+
+    The offset is the end of the span if it has fewer.
+    """
+    room = max(0, len(data) - len(separator) + 1)
+    matches = data[:room] == separator[0]
+    for shift, byte in enumerate(separator[1:], 1):
+        matches &= data[shift : shift + room] == byte
+    places = np.append(np.flatnonzero(matches), len(data))
+    for _ in range(count):
+        found = places[np.minimum(places.searchsorted(starts), len(places) - 1)]
+        starts = found + len(separator)
+        if not (is_inside := starts <= ends).any():
+            break
+    return np.where(is_inside, found, ends), is_inside
+
+
+class Fields(msgspec.Struct, frozen=True):
+    """The rule that divides a line: its key is the first `count` fields, and its value is the rest.
+
+    A line with no more fields than that has an empty value.
+    """
+
+    separator: bytes = b"\t"
+    count: int = 1
+
+    def split(self, lines: Any) -> tuple[Any, Any]:
+        """Return the keys and the values of a column of lines."""
+        data, offsets = contents(lines)
+        starts, ends = offsets[:-1], offsets[1:] - 1
+        cuts, _ = find_separator(data, self.separator, starts, ends, self.count)
+        return spans(data, starts, cuts), spans(data, np.minimum(cuts + len(self.separator), ends), ends)
+
+
+INTERNAL_FIELDS = Fields(INTERNAL_SEPARATOR)
+
+
+def runs_of(blocks: Iterable[bytes], fields: Fields, *, values: bool = False) -> Iterator[tuple[bytes, list[bytes]]]:
+    """Yield runs of adjacent lines with equal keys, as the key and the unterminated lines, or only their `values`."""
+    for block in resized(blocks, BLOCK_BYTES):
+        lines = split_lines(block)
+        firsts = _changes(lines)  # Sorted lines often repeat, so parse only the first of each series.
+        distinct = lines.take(arrow.number_column(firsts))
+        keys, rest = fields.split(distinct)
+        items = np.array(_to_list(joined(rest, b"\n") if values else distinct), object)
+        items = items.repeat(np.diff(firsts, append=len(lines))).tolist()
+        is_start = np.zeros(len(lines), bool)
+        is_start[firsts[_changes(keys)]] = is_start[::_RUN_LINES] = True
+        starts = np.flatnonzero(is_start)
+        run_keys = _to_list(joined(keys.take(arrow.number_column(firsts.searchsorted(starts, "right") - 1)), b"\n"))
+        bounds = [*starts.tolist(), len(lines)]
+        yield from zip(run_keys, map(items.__getitem__, map(slice, bounds, bounds[1:])), strict=True)
+
+
+def _changes(column: Any) -> Any:
+    """Return the indices of the rows that differ from their predecessor, starting with 0."""
+    return np.append(0, np.flatnonzero(arrow.numbers_of(pc.not_equal(column[1:], column[:-1]))) + 1)
+
+
+def _to_list(lines: Any) -> list[bytes]:
+    return block_of(lines).split(b"\n")[:-1]
+
+
+def groups_of(runs: Iterable[tuple[bytes, list[bytes]]]) -> Iterator[tuple[bytes, Iterator[bytes]]]:
+    """Yield each key of `runs_of` with a lazy iterator over all its lines."""
+    items = itemgetter(1)
+    for key, some in groupby(runs, itemgetter(0)):
+        yield key, chain.from_iterable(map(items, some))

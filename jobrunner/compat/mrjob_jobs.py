@@ -1,0 +1,235 @@
+"""The job that an mrjob script describes.
+
+mrjob's own runner class reads the options, mrjob.conf and the files to ship. That class has only a private interface,
+so the extra pins mrjob's last release.
+"""
+
+import contextlib
+import logging
+import os
+import shlex
+import sys
+import traceback
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
+from typing import Any
+
+from mrjob.job import MRJob
+from mrjob.options import _RUNNER_OPTS
+from mrjob.runner import MRJobRunner
+
+from jobrunner.api.job import Job
+from jobrunner.api.shipping.local_modules import find_modules
+from jobrunner.compat import steps
+from jobrunner.compat.input_formats import UnreadFiles
+from jobrunner.compat.mrjob_tasks import Function, Script
+from jobrunner.compat.programs import Program
+from jobrunner.compat.properties import Properties, warn_ignored
+from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, class_name
+from jobrunner.compat.workspace import Filter
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.inputs import FileInputFormat
+from jobrunner.runtime.loading.fingerprint import nested_code
+
+logger = logging.getLogger(__name__)
+# mrjob warns about this even if there is no mrjob.conf at all.
+logging.getLogger("mrjob.conf").addFilter(lambda record: not record.getMessage().startswith("No configs specified"))
+
+_USED = frozenset({"cmdenv", "jobconf", "label", "py_files", "upload_archives", "upload_dirs", "upload_files"})
+_REFUSED = {
+    "setup": "use --requirements for packages, cmdenv for variables, and DIRS or py_files for modules",
+    "hadoop_extra_args": "use jobconf for properties",
+    "sort_bin": "keys are sorted by their bytes",
+}
+_TASK_METHODS = ("execute", "run_mapper", "run_combiner", "run_reducer", "_wrap_protocols", "_read_input")
+_SEPARATORS = (
+    "stream.map.output.field.separator", "stream.reduce.input.field.separator", "stream.reduce.output.field.separator",
+    "mapreduce.output.textoutputformat.separator",
+)  # fmt: skip
+_ALL_FIELDS = str(1 << 30)
+
+
+class _Runner(MRJobRunner):  # type: ignore[misc]
+    """A runner that only resolves the job's options."""
+
+    OPT_NAMES = set(_RUNNER_OPTS)  # noqa: RUF012 - overrides mrjob's attribute
+    _STEP_TYPES = frozenset({"streaming"})
+
+    def __init__(self, job: Any) -> None:
+        self.alias = job.options.runner or "inline"  # Selects the section of mrjob.conf.
+        options = job._non_option_kwargs() | job._kwargs_from_switches(self.OPT_NAMES) | job._job_kwargs()
+        super().__init__(steps=job._steps_desc(), **options)
+
+    def get_hadoop_version(self) -> None:
+        return None
+
+    def _dir_archive_path(self, path: str) -> str:
+        return path  # Directories ship as they are.
+
+    def _sort_values_jobconf(self) -> dict[str, str]:
+        return {}
+
+
+def mrjob_job(target: str, arguments: Sequence[str], files: SideFiles, *, output: str | None) -> Job:
+    """Return the job for a script and its arguments, which include the inputs. Add its files to `files`.
+
+    `target` is a path or a module name, optionally followed by :CLASS. Raises SpecError.
+    """
+    script = _read_script(target)
+    with (
+        contextlib.redirect_stdout(sys.stderr),
+        _script_errors(script),
+        script.started(script.path, [*arguments]) as job,
+    ):
+        _check(job, output)
+        runner = _Runner(job)
+        translation = _Translation(script, job, runner, files)
+        hadoop_steps = [translation.step(number) for number in range(runner._num_steps())]
+        format = translation.input_format(hadoop_steps[0])
+        name = runner._opts["label"] or hadoop_steps[0].properties.text("mapreduce.job.name")
+    built, unused = steps.build_job(hadoop_steps, job.options.args or ["-"], format, files, name=name)
+    warn_ignored([*translation.ignored, *unused])
+    return built
+
+
+def _read_script(target: str) -> Script:
+    source, _, job_class = target.rpartition(":")
+    if os.path.exists(target) or not (source and job_class.isidentifier()):
+        source, job_class = target, ""
+    if not os.path.exists(source) and not source.endswith(".py") and os.sep not in source:
+        with contextlib.suppress(ImportError, ValueError):
+            source = getattr(find_spec(source), "origin", None) or source
+    try:
+        with open(source, "rb") as file:
+            return Script(os.path.abspath(source), file.read(), job_class)
+    except OSError as error:
+        raise SpecError(f"SCRIPT: {source} cannot be read: {error.strerror}") from error
+
+
+@contextlib.contextmanager
+def _script_errors(script: Script) -> Iterator[None]:
+    """Convert errors of the script and of mrjob to SpecError. SystemExit passes, as after the script's --help."""
+    try:
+        yield
+    except JobrunnerError:
+        raise
+    except Exception as error:
+        frames = error.__traceback__
+        while frames is not None and frames.tb_frame.f_code.co_filename != script.path:
+            frames = frames.tb_next
+        trace = "".join(traceback.format_exception(type(error), error, frames)) if frames else ""
+        raise SpecError(f"SCRIPT: {script.path}: {type(error).__name__}: {error}", traceback=trace) from error
+
+
+def _check(job: Any, output: str | None) -> None:
+    """Raise SpecError for a job that cannot run as it would under mrjob."""
+    name = type(job).__name__
+    if job.is_task():
+        raise SpecError("found --mapper, --combiner, --reducer or --spark, allowed: only when mrjob runs a task")
+    if job.options.output_dir not in (None, output):
+        raise SpecError(f"--output-dir: found {job.options.output_dir!r}, allowed: one output, given with --output")
+    if job.options.step_output_dir:
+        raise SpecError("--step-output-dir: not supported, because all steps form one job")
+    for method in _TASK_METHODS:
+        if getattr(type(job), method) is not getattr(MRJob, method):
+            raise SpecError(f"{name} overrides {method}(), which jobrunner does not call; use a protocol instead")
+    if type(job).run_job is not MRJob.run_job:
+        logger.warning("%s.run_job() is not called, because jobrunner runs the steps", name)
+    kinds = [step["type"] for step in job._steps_desc()]
+    for number, kind in enumerate(kinds, 1):
+        if kind != "streaming":
+            raise SpecError(f"step {number} of {name}: found a {kind} step, allowed: MRStep")
+    if not kinds:
+        raise SpecError(f"{name} has no steps: define a mapper, a reducer or steps()")
+
+
+class _Translation:
+    """Converts the steps of a job to Hadoop steps, as mrjob's `hadoop` runner does."""
+
+    def __init__(self, script: Script, job: Any, runner: _Runner, files: SideFiles) -> None:
+        self._script, self._job, self._runner = script, job, runner
+        given = [name for name, value in runner._opts.items() if value and value != runner._default_opts().get(name)]
+        for name in _REFUSED.keys() & given:
+            raise SpecError(f"the mrjob option {name} is not supported, and could change the result; {_REFUSED[name]}")
+        self.ignored = [f"the mrjob option {name}" for name in sorted(given) if name not in _USED]
+        self._imports = self._add_files(files)
+        self._partitioner = self._choose("PARTITIONER", job.partitioner(), steps.PARTITIONERS)
+        self._choose("HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), ("TextOutputFormat",))
+
+    def _choose(self, option: str, name: str | None, allowed: Sequence[str]) -> str:
+        """Choose a class. An unknown one is refused, unless the user asked for a runner that ignores it."""
+        if name and class_name(name) not in allowed and self._job.options.runner in ("inline", "local"):
+            logger.warning("%s = %s is ignored, as by mrjob's %s runner", option, name, self._runner.alias)
+            name = None
+        try:
+            return choose_class(option, name, allowed)
+        except SpecError as error:
+            raise SpecError(f"{error}; to ignore it as mrjob's inline runner does, add: -- -r inline") from None
+
+    def _add_files(self, files: SideFiles) -> tuple[str, ...]:
+        """Ship the job's files, the script and its local modules. Return the names to put on sys.path."""
+        script, directory = self._script, self._runner._working_dir_mgr
+        files.add("SCRIPT", script.path)
+        for kind in ("file", "archive"):
+            for name, path in directory.name_to_path(kind).items():
+                files.add("FILES" if kind == "file" else "DIRS, ARCHIVES", path, name, is_archive=kind == "archive")
+        for path in self._runner._opts["py_files"]:
+            files.add("py_files", path)
+        taken = files.top_names
+        modules, _ = find_modules([], nested_code(compile(script.source, script.path, "exec", dont_inherit=True)), [])
+        for module in modules:
+            name = module.name.replace(".", "/") + (".py" if module.search is None else "/__init__.py")
+            if module.file and name.partition("/")[0] not in taken:
+                files.add("SCRIPT", module.file, name)
+        return tuple(map(os.path.basename, self._runner._opts["py_files"]))
+
+    def step(self, number: int) -> HadoopStep:
+        """Return a step, counting from 0. Raises SpecError."""
+        description, jobconf = self._runner._get_step(number), self._runner._jobconf_for_step(number)
+        partitioner, defaults = self._partitioner, {}
+        if self._job.sort_values() and {"reducer", "combiner"} & description.keys():
+            defaults["stream.num.map.output.key.fields"] = _ALL_FIELDS
+            if not self._job.partitioner():
+                partitioner = "KeyFieldBasedPartitioner"
+            if partitioner == "KeyFieldBasedPartitioner":
+                defaults["mapreduce.partition.keypartitioner.options"] = "-k1,1"
+        properties = Properties([*defaults.items(), *((name, str(value)) for name, value in jobconf.items())])
+        has_reducer = "reducer" in description
+        variables = {name.replace(".", "_"): str(value) for name, value in jobconf.items()}
+        return HadoopStep(
+            properties=properties,
+            variables=variables | {name: str(value) for name, value in self._runner._cmdenv().items()},
+            mapper=Stage(self._filters(number, "mapper")),
+            combiner=self._filters(number, "combiner"),
+            reducer=Stage(self._filters(number, "reducer")) if has_reducer else None,
+            reducers=properties.integer("mapreduce.job.reduces", 0) if has_reducer else 0,
+            partitioner=partitioner,
+            keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),
+            file_scheme="file://",
+        )
+
+    def _filters(self, number: int, role: str) -> tuple[Filter, ...]:
+        description = self._runner._get_step(number)
+        if role not in description:
+            return ()
+        if command := description[role].get("command"):
+            return (Program(f"{role}_cmd", tuple(shlex.split(command)), splits_at_cr=False),)
+        function = Function(
+            self._script,
+            number,
+            role,
+            tuple(self._runner._mr_job_extra_args()),
+            self._imports,
+            is_raw=role == "mapper" and "input_manifest" in description,
+            decompresses=self._runner.alias != "inline",
+        )
+        if command := description[role].get("pre_filter"):  # grep exits with status 1 if nothing matches.
+            return Program(f"{role}_pre_filter", ("/bin/sh", "-c", command), (0, 1), splits_at_cr=False), function
+        return (function,)
+
+    def input_format(self, first: HadoopStep) -> FileInputFormat:
+        if self._runner._uses_input_manifest():
+            return UnreadFiles()
+        kind = self._choose("HADOOP_INPUT_FORMAT", self._job.hadoop_input_format(), steps.INPUT_FORMATS)
+        separator = steps.mapper_separator(kind, first.properties)
+        return steps.input_format(kind, first.properties, separator=separator, splits_at_cr=False)

@@ -1,0 +1,214 @@
+"""External programs as filters.
+
+One loop writes a program's stdin and reads its stdout and stderr, so no full pipe can block it. A program leads its own
+process group, which shows whether it has left children behind, and lets them be killed with it.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import selectors
+import shlex
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from typing import IO, cast
+
+import msgspec
+
+from jobrunner import system
+from jobrunner.compat.lines import whole_lines, with_newlines
+from jobrunner.compat.workspace import Workspace
+from jobrunner.errors import TaskError
+
+_READ_BYTES = 1 << 20
+_BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_Run._pace` sleeps.
+_POLL_S = 0.1
+_CHILDREN_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
+_DRAIN_ROUNDS = 4  # Enough to empty the pipes of a program that has exited.
+_WORD = re.compile(r"""'([^']*)'?|"([^"]*)"?|([^ '"]+)""")
+
+
+class ProgramFailed(TaskError):
+    """A program failed, hung or left children behind."""
+
+
+def split_command(command: str) -> tuple[str, ...]:
+    """Split a command as Hadoop does. Unlike in a shell, a quote also ends a word, and nothing is expanded."""
+    return tuple(filter(None, map("".join, _WORD.findall(command))))
+
+
+class Program(msgspec.Struct, frozen=True):
+    """A filter that runs a program once.
+
+    role:       Names it in errors, such as "mapper".
+    statuses:   The exit statuses that mean success. Death by a signal never does.
+    splits_at_cr: If true, a carriage return in its output ends a line.
+    """
+
+    role: str
+    arguments: tuple[str, ...]
+    statuses: tuple[int, ...] = (0,)
+    splits_at_cr: bool = True
+
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+        """Yield the program's output. Raises ProgramFailed."""
+        run = _Run(self, workspace)
+        workspace.callback(run.stop)
+        output = whole_lines(run.communicate(blocks), workspace.task.plan.input.line_bytes_max)
+        return map(with_newlines, output) if self.splits_at_cr else output
+
+
+class _Run:
+    """One process of a Program."""
+
+    def __init__(self, program: Program, workspace: Workspace) -> None:
+        self._program, self._workspace = program, workspace
+        self._stderr = workspace.reporter()
+        self._timeout_s = workspace.task.plan.attempt.timeout_ms / 1000
+        self._process = self._start()
+        self._is_gone = False  # The whole process group has ended, so its id may be reused.
+        self._exited_at = self._rounds = 0.0  # When the exit was noticed, and how often it has been checked since.
+        self._selector = selectors.DefaultSelector()
+        pipes = cast("list[IO[bytes]]", [self._process.stdin, self._process.stdout, self._process.stderr])
+        for pipe in pipes:
+            os.set_blocking(pipe.fileno(), False)
+            self._selector.register(pipe, selectors.EVENT_WRITE if pipe is pipes[0] else selectors.EVENT_READ)
+        self._stdin, self._stdout, _ = pipes
+        self._capacity = min(system.enlarge_pipe(pipe.fileno()) for pipe in pipes)
+
+    def _start(self) -> "subprocess.Popen[bytes]":
+        workspace, (name, *arguments) = self._workspace, self._program.arguments
+        environment = {**os.environ, "PWD": workspace.directory, "TMPDIR": workspace.temporary, **workspace.environment}
+        workspace.make_executable(name)
+        path = os.path.join(workspace.directory, name)
+        if "/" not in name and not os.path.isfile(path):
+            searched = (shutil.which(name, path=each.get("PATH")) for each in (os.environ, environment))
+            path = next(filter(None, searched), path)
+
+        def start(*command: str) -> "subprocess.Popen[bytes]":
+            pipe, hook = subprocess.PIPE, system.parent_death_hook()
+            return subprocess.Popen(
+                command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe, cwd=workspace.directory, env=environment,
+                process_group=0, preexec_fn=hook,  # noqa: PLW1509 - the hook takes no locks
+            )  # fmt: skip
+
+        try:
+            try:
+                return start(path, *arguments)
+            except OSError as error:
+                if error.errno != errno.ENOEXEC:
+                    raise
+                return start("/bin/sh", path, *arguments)  # A script without a #! line.
+        except OSError as error:
+            reason = str(error.strerror)
+            if error.errno == errno.ENOENT and os.path.exists(path):
+                with open(path, "rb") as file:
+                    reason = f"its interpreter is missing: the first line is {file.readline(200)!r}"
+            elif error.errno == errno.ENOENT:
+                reason = "it is neither shipped with the job nor on this worker's PATH"
+            raise ProgramFailed(f"{self._name} cannot be started: {reason}") from None
+
+    @property
+    def _name(self) -> str:
+        return f"{self._program.role} `{shlex.join(self._program.arguments):.200}`"
+
+    def communicate(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
+        """Feed `blocks` to the program and yield its output as it arrives. Raises ProgramFailed."""
+        unsent, idle_s = memoryview(b""), 0.0
+        while self._selector.get_map() or not self._has_ended():
+            if not unsent and not self._stdin.closed:
+                unsent = memoryview(next(blocks, b""))
+                if not unsent:
+                    self._close(self._stdin)
+            started = time.monotonic()
+            ready = self._wait()
+            idle_s = 0.0 if ready else idle_s + time.monotonic() - started
+            moved = 0
+            for pipe in ready:
+                if pipe is self._stdin:
+                    moved += (sent := self._send(unsent))
+                    unsent = unsent[sent:]
+                elif not (data := os.read(pipe.fileno(), _READ_BYTES)):
+                    self._close(pipe)
+                elif pipe is self._stdout:
+                    moved += len(data)
+                    yield data
+                else:
+                    self._stderr.write(data)
+            self._pace(moved)
+            self._workspace.task.progress()  # The worker's own timeout could not report the stderr.
+            self._check(idle_s)
+        self._check_status()
+        self._stderr.finish()
+        for _ in blocks:  # A program such as `head` may succeed without reading all of its input.
+            pass
+
+    def _wait(self) -> list[IO[bytes]]:
+        """Wait briefly for pipes that are ready, or for the exit if all are closed."""
+        if self._selector.get_map():
+            return [cast("IO[bytes]", key.fileobj) for key, _ in self._selector.select(_POLL_S)]
+        if self._process.returncode is not None:
+            time.sleep(_POLL_S)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(_POLL_S)
+        return []
+
+    def _pace(self, moved: int) -> None:
+        """Let data accumulate. Waking up for each small write of a program would cost more than handling the data."""
+        if 0 < moved < self._capacity // 2:
+            time.sleep(self._capacity / _BYTES_PER_S)
+
+    def _send(self, unsent: memoryview) -> int:
+        try:
+            return os.write(self._stdin.fileno(), unsent)
+        except BlockingIOError:
+            return 0
+        except BrokenPipeError:
+            self._close(self._stdin)
+            return 0
+
+    def _close(self, pipe: IO[bytes]) -> None:
+        self._selector.unregister(pipe)
+        pipe.close()
+
+    def _has_ended(self) -> bool:
+        self._is_gone = self._is_gone or (
+            self._process.poll() is not None and not system.group_alive(self._process.pid)
+        )
+        return self._is_gone
+
+    def _check(self, idle_s: float) -> None:
+        """Raise ProgramFailed if the program hangs, or if its children outlive it for too long."""
+        if self._process.poll() is None:
+            if idle_s >= self._timeout_s:
+                setting = "mapreduce.task.timeout, attempt.timeout_ms"
+                raise self._failure(f"hangs: it has not read or written for {self._timeout_s:g} s ({setting})")
+            return
+        self._exited_at, self._rounds = self._exited_at or time.monotonic(), self._rounds + 1
+        is_late = time.monotonic() - self._exited_at > min(_CHILDREN_S, self._timeout_s)
+        if is_late and self._rounds > _DRAIN_ROUNDS and (self._selector.get_map() or not self._has_ended()):
+            self._check_status()
+            raise self._failure("has exited but left child processes running, so its output may be incomplete")
+
+    def _check_status(self) -> None:
+        status = self._process.returncode
+        if status < 0:
+            raise self._failure(f"was killed by signal {-status} ({signal.strsignal(-status)})")
+        if status not in self._program.statuses:
+            raise self._failure(f"failed with exit status {status}")
+
+    def _failure(self, what: str) -> ProgramFailed:
+        return ProgramFailed(f"{self._name} {what}; {self._stderr.summary()}")
+
+    def stop(self) -> None:
+        """Kill whatever is still running, and close the pipes."""
+        if not self._is_gone:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+        self._selector.close()
+        with self._process:  # Closes the pipes and reaps it.
+            pass

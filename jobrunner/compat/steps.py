@@ -1,0 +1,239 @@
+"""Translation of Hadoop jobs, each a step with its filters and properties, into one jobrunner job."""
+
+import contextlib
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from jobrunner.api.graph import GraphBuilder
+from jobrunner.api.job import Job
+from jobrunner.compat.input_formats import SequenceLines, TextLines
+from jobrunner.compat.key_fields import KeyPart, Shuffling, parse_key_parts
+from jobrunner.compat.lines import INTERNAL_FIELDS, Fields
+from jobrunner.compat.properties import Properties
+from jobrunner.compat.tasks import Combiner, Output, Pipeline, Shuffle, next_step
+from jobrunner.compat.workspace import Filter, TaskSetup
+from jobrunner.errors import SpecError
+from jobrunner.formats.inputs import FileInputFormat
+from jobrunner.storage.filesystem import open_input
+from jobrunner.storage.urls import shown_url
+
+_NEVER_MS = 1 << 40
+_HADOOP_CLASS = re.compile(r"(?:org\.apache\.hadoop\.(?:[a-z]+\.)+)?([A-Z][\w$]*)")
+_CODECS = {"GzipCodec": "gzip", "ZStandardCodec": "zstd"}
+_COMPRESS = "mapreduce.output.fileoutputformat.compress"
+INPUT_FORMATS = (
+    "TextInputFormat", "KeyValueTextInputFormat", "NLineInputFormat", "CombineTextInputFormat",
+    "SequenceFileAsTextInputFormat", "SequenceFileInputFormat",
+)  # fmt: skip
+OUTPUT_FORMATS = ("TextOutputFormat",)
+PARTITIONERS = ("HashPartitioner", "KeyFieldBasedPartitioner")
+
+
+def class_name(name: str) -> str:
+    """Return the name of one of Hadoop's own classes without its package, or "" for any other text."""
+    match = _HADOOP_CLASS.fullmatch(name.strip())
+    return match[1] if match else ""
+
+
+def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
+    """Return the allowed class that `name` denotes, by default the first. Raises SpecError."""
+    if name and class_name(name) not in allowed:
+        raise SpecError(f"{option}: found {name!r}, allowed: {', '.join(allowed)}; jobrunner runs no Java classes")
+    return class_name(name) if name else allowed[0]
+
+
+def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
+    """Return the format for one of INPUT_FORMATS. `separator` joins key and value, or is None to omit the key."""
+    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Directories are always read recursively.
+    least = max(1, properties.integer("mapreduce.input.fileinputformat.split.minsize", 1, least=0))
+    if kind.startswith("Sequence"):
+        return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=least)
+    if kind == "KeyValueTextInputFormat":
+        options["key_separator"] = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
+        options["key_separator"] = options["key_separator"][:1]  # Hadoop uses only its first character.
+    elif kind == "NLineInputFormat":
+        options["lines_per_task"] = properties.integer("mapreduce.input.lineinputformat.linespermap", 1)
+    elif kind == "TextInputFormat":
+        options["delimiter"] = os.fsencode(properties.text("textinputformat.record.delimiter"))
+    return TextLines(separator=separator, shares_tasks=kind.startswith("Combine"), split_bytes_min=least, **options)
+
+
+def mapper_separator(kind: str, properties: Properties) -> bytes | None:
+    """Return what separates key and value in a mapper's input, or None if it reads only values."""
+    ignores_key = properties.flag("stream.map.input.ignoreKey", kind == "TextInputFormat")
+    return None if ignores_key else properties.separator("stream.map.input.field.separator")
+
+
+class Stage(msgspec.Struct, frozen=True):
+    """A mapper or reducer. `is_text` is false for a Java class, whose lines have INTERNAL_SEPARATOR."""
+
+    filters: tuple[Filter, ...] = ()
+    is_text: bool = True
+
+
+class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
+    """One Hadoop job.
+
+    reducer:     None if the step only maps.
+    reducers:    Their number, or 0 for that of the jobrunner job.
+    keeps_lines: If true, lines are not rebuilt from their key and value, so one without a separator does not gain one.
+    """
+
+    properties: Properties
+    variables: dict[str, str]
+    mapper: Stage
+    combiner: tuple[Filter, ...] = ()
+    reducer: Stage | None = None
+    reducers: int = 0
+    partitioner: str = PARTITIONERS[0]
+    keeps_lines: bool = False
+    file_scheme: str = "file:"
+
+    def pipelines(self, files: tuple[str, ...], reduces: str, *, is_last: bool) -> tuple[Pipeline, Pipeline | None]:
+        """Return the map function and the reduce function. `reduces` names the reduce stage. Raises SpecError."""
+        setup = TaskSetup(files, self.properties.values, self.variables, reduces, self.file_scheme)
+        filters, fields = self.mapper.filters, self._fields("map", self.mapper)
+        shuffling = self._shuffling() if self.combiner or self.reducer else Shuffling()
+        if self.combiner:
+            filters += (Combiner(Shuffle(fields, self._reducer_separator(Stage()), shuffling), self.combiner),)
+            fields = self._combined_fields(fields)
+        if self.reducer is None:
+            return Pipeline(setup, filters, self._sink(fields, is_last=is_last)), None
+        mapper = Pipeline(setup, filters, Shuffle(fields, self._reducer_separator(self.reducer), shuffling))
+        sink = self._sink(self._fields("reduce", self.reducer), is_last=is_last)
+        return mapper, Pipeline(setup, self.reducer.filters, sink, is_reduce=True)
+
+    def _fields(self, side: str, stage: Stage) -> Fields:
+        """Return the rule that divides the lines that the mapper or the reducer prints."""
+        if not stage.is_text:
+            return INTERNAL_FIELDS
+        count = self.properties.integer(f"stream.num.{side}.output.key.fields", 1)
+        return Fields(self.properties.separator(f"stream.{side}.output.field.separator"), count)
+
+    def _combined_fields(self, mapped: Fields) -> Fields:
+        """Return the rule for the combiner's lines. Hadoop uses the reducer's, which can cut off key fields."""
+        if self.keeps_lines:
+            return mapped
+        reduced = self._fields("reduce", Stage())
+        return mapped if mapped.separator == reduced.separator and mapped.count > reduced.count else reduced
+
+    def _reducer_separator(self, reducer: Stage) -> bytes | None:
+        if not reducer.is_text:
+            return INTERNAL_FIELDS.separator
+        return None if self.keeps_lines else self.properties.separator("stream.reduce.input.field.separator")
+
+    def _sink(self, fields: Fields, *, is_last: bool) -> Any:
+        if not is_last:
+            return next_step
+        if self.keeps_lines:
+            return Output()
+        return Output(fields, self.properties.separator("mapreduce.output.textoutputformat.separator"))
+
+    def _shuffling(self) -> Shuffling:
+        properties = self.properties
+
+        def parts(name: str) -> tuple[KeyPart, ...]:
+            return parse_key_parts(name, properties.text(name))
+
+        name, compared, hashed = "mapreduce.job.output.key.comparator.class", tuple[KeyPart, ...](), None
+        if choose_class(name, properties.text(name), ("Text$Comparator", "KeyFieldBasedComparator")).startswith("Key"):
+            compared = parts("mapreduce.partition.keycomparator.options")
+        if self.partitioner == "KeyFieldBasedPartitioner":
+            if (count := properties.integer("num.key.fields.for.partition", -1, least=0)) < 0:
+                hashed = parts("mapreduce.partition.keypartitioner.options")
+            else:
+                hashed = (KeyPart(last_field=count),) if count else ()
+        if not (compared or hashed):
+            return Shuffling(hashed=hashed)
+        return Shuffling(properties.separator("mapreduce.map.output.key.field.separator"), compared, hashed)
+
+
+class SideFiles(contextlib.ExitStack):
+    """The files that ship with a job. Copies of remote files exist until the context ends."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.files: dict[str, str] = {}  # Absolute paths by name.
+        self.archives: dict[str, str] = {}
+
+    def add(self, option: str, url: str, name: str = "", *, is_archive: bool = False) -> None:
+        """Add a local file or directory, or a file at a URL. Raises SpecError."""
+        path = re.sub("^file:(//)?", "", url)
+        name = name or os.path.basename(os.path.normpath(path))
+        if "://" in path:
+            path = os.path.join(self.enter_context(tempfile.TemporaryDirectory()), os.path.basename(url))
+            try:
+                with open_input(url) as source, open(path, "wb") as copy:
+                    shutil.copyfileobj(source, copy)
+            except OSError as error:
+                raise SpecError(shown_url(f"{option}: {url} cannot be read: {error}")) from error
+        if not os.path.exists(path):
+            raise SpecError(f"{option}: found {url!r}, but there is no such file")
+        path, known = os.path.abspath(path), self.archives if is_archive and os.path.isfile(path) else self.files
+        if not os.path.samefile(known.setdefault(name, path), path):
+            raise SpecError(f"{option}: found two files named {name!r}, allowed: one; rename one with PATH#NAME")
+
+    def write(self, name: str, data: bytes) -> None:
+        """Add a file with the given content."""
+        self.files[name] = os.path.join(self.enter_context(tempfile.TemporaryDirectory()), "file")
+        with open(self.files[name], "wb") as file:
+            file.write(data)
+
+    @property
+    def top_names(self) -> tuple[str, ...]:
+        """The entries of a task's working directory."""
+        return tuple(dict.fromkeys(name.partition("/")[0] for name in (*self.files, *self.archives)))
+
+
+def build_job(
+    steps: Sequence[HadoopStep], urls: Sequence[str], format: FileInputFormat, files: SideFiles, *, name: str
+) -> tuple[Job, list[str]]:
+    """Return the job that runs the steps in order, and the properties that it ignores. Raises SpecError."""
+    graph, last, ignored = GraphBuilder(), "", list[str]()
+    for number, step in enumerate(steps, 1):
+        prefix = f"{number}-" if len(steps) > 1 else ""
+        reduces = f"{prefix}reduce" if step.reducer else ""
+        mapper, reducer = step.pipelines(files.top_names, reduces, is_last=number == len(steps))
+        if last:
+            last = graph.map(f"{prefix}map", mapper, last)
+        else:
+            last = graph.read(f"{prefix}map", urls, mapper, format=format)
+        if reducer is not None:
+            last = graph.reduce(reduces, reducer, last, tasks=step.reducers, partition=mapper.sink.shuffling)
+    graph.write(last, format="hadoop")
+    settings = _settings([step.properties for step in steps])
+    for step in steps:
+        step.properties.require("fs.defaultFS", "file:///", "local")
+        for column in ("map.output.key", "map.output.value", "job.output.key", "job.output.value"):
+            step.properties.require(f"mapreduce.{column}.class", "org.apache.hadoop.io.Text")
+        for side in ("map.input", "map.output", "reduce.input", "reduce.output"):
+            step.properties.require(f"stream.{side}", "text")
+        ignored += step.properties.check_unread()
+    shipped = {
+        key: [f"{path}#{name}" for name, path in paths.items()]
+        for key, paths in (("files", files.files), ("archives", files.archives))
+    }
+    return graph.build(name=name, _module="", _settings=settings, **shipped), ignored
+
+
+def _settings(steps: Sequence[Properties]) -> dict[str, Any]:
+    """Return the jobrunner settings that correspond to properties. Where steps differ, the most lenient value wins."""
+    settings: dict[str, Any] = {}
+    sides = [(step, side) for step in steps for side in ("map", "reduce")]
+    timeouts = [step.integer("mapreduce.task.timeout", -1, least=0) for step in steps]
+    if max(timeouts) >= 0:
+        settings["attempt.timeout_ms"] = _NEVER_MS if 0 in timeouts else min(_NEVER_MS, max(100, *timeouts))
+    if attempts := max(step.integer(f"mapreduce.{side}.maxattempts", 0) for step, side in sides):
+        settings["attempt.failures_max"] = attempts
+    if False in [step.flag(f"mapreduce.{side}.speculative", True) for step, side in sides]:
+        settings["attempt.speculation_percent"] = 0
+    if steps[-1].flag(_COMPRESS, False):
+        codec = steps[-1].text(f"{_COMPRESS}.codec", "DefaultCodec")
+        settings["output.compression"] = _CODECS[choose_class(f"{_COMPRESS}.codec", codec, tuple(_CODECS))]
+    return settings

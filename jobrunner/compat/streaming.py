@@ -1,0 +1,149 @@
+"""The job that a Hadoop Streaming command line describes."""
+
+import logging
+import os
+import re
+import shutil
+from xml.etree import ElementTree
+
+from jobrunner.api.job import Job
+from jobrunner.compat import steps
+from jobrunner.compat.command_line import IGNORED, IGNORED_FLAGS, CommandLine, plain_path
+from jobrunner.compat.java_classes import FieldSelection, aggregate
+from jobrunner.compat.lines import INTERNAL_SEPARATOR
+from jobrunner.compat.programs import Program, split_command
+from jobrunner.compat.properties import Properties, warn_ignored
+from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, class_name
+from jobrunner.errors import SpecError
+from jobrunner.formats.inputs import FileInputFormat
+
+logger = logging.getLogger(__name__)
+
+_JAVA_CLASS = re.compile(r"([a-z_]\w*\.){2,}[A-Z][\w$]*")
+_SCRIPT_BYTES_MAX = 1 << 24
+_SHELL_WORDS = frozenset({"|", "||", "&&", ">", ">>", "<"})
+
+
+def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = False) -> Job:
+    """Return the job for a command line, and add its files to `files`. Raises SpecError.
+
+    If the job `runs_here`, its programs must exist on this machine.
+    """
+    if line.one("inputreader"):
+        raise SpecError("-inputreader: not supported; to read XML or other records, use Job with a custom format")
+    properties = _properties(line)
+    _add_files(line, files)
+    commands = _Commands(line, properties, files, runs_here=runs_here)
+    ignored = [f"-{name}" for name in (*IGNORED, *IGNORED_FLAGS) if name in line.values]
+
+    reducers = properties.integer("mapreduce.job.reduces", 1, least=0)
+    reducer = commands.stage("reducer") if reducers and line.one("reducer") != "NONE" else None
+    mapper, combiner = commands.stage("mapper"), Stage()
+    if reducer is not None and aggregate not in reducer.filters:
+        combiner = commands.stage("combiner")
+    elif line.one("combiner"):
+        ignored.append("-combiner")
+    step = HadoopStep(
+        properties=properties,
+        variables=dict(line.assignments("cmdenv")),
+        mapper=mapper,
+        combiner=combiner.filters,
+        reducer=reducer,
+        reducers=reducers,
+        partitioner=choose_class("-partitioner", line.one("partitioner"), steps.PARTITIONERS),
+    )
+    choose_class("-outputformat", line.one("outputformat"), steps.OUTPUT_FORMATS)
+    format = _input_format(line, step)
+    name = properties.text("mapreduce.job.name")
+    job, unused = steps.build_job([step], line.inputs, format, files, name=name)
+    warn_ignored([*ignored, *unused])
+    return job
+
+
+def _properties(line: CommandLine) -> Properties:
+    pairs = [pair for path in line.all("conf", "additionalconfspec") for pair in _read_configuration(path)]
+    pairs += line.assignments("D")
+    pairs += [("mapreduce.job.reduces", count) for count in line.all("numReduceTasks")]
+    pairs += [("fs.defaultFS", url) for url in line.all("fs", "dfs")]
+    if line.one("io") not in (None, "text"):
+        raise SpecError(f"-io: found {line.one('io')!r}, allowed: text")
+    return Properties(pairs)
+
+
+def _read_configuration(path: str) -> list[tuple[str, str]]:
+    try:
+        entries = ElementTree.parse(path).iter("property")
+    except (OSError, ElementTree.ParseError) as error:
+        raise SpecError(f"-conf: {path} cannot be read: {error}") from error
+    return [(entry.findtext("name", "").strip(), entry.findtext("value", "")) for entry in entries]
+
+
+def _add_files(line: CommandLine, files: SideFiles) -> None:
+    for option in ("file", "files", "cacheFile", "archives", "cacheArchive"):
+        for value in line.all(option):
+            for item in [value] if option == "file" else filter(None, value.split(",")):
+                url, _, name = (item, "", "") if os.path.exists(item) else item.partition("#")
+                files.add(f"-{option}", plain_path(url), name, is_archive="rchive" in option)
+
+
+def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
+    properties, mapper = step.properties, step.mapper
+    kind = choose_class("-inputformat", line.one("inputformat"), steps.INPUT_FORMATS)
+    if mapper.is_text:
+        return steps.input_format(kind, properties, separator=steps.mapper_separator(kind, properties))
+    has_text_keys = kind in ("KeyValueTextInputFormat", "SequenceFileAsTextInputFormat")
+    if kind == "SequenceFileInputFormat" or (step.reducer and not (has_text_keys or mapper.filters)):
+        fix = "use `-mapper cat`, KeyValueTextInputFormat or SequenceFileAsTextInputFormat"
+        raise SpecError(f"-mapper: found no program, so the keys would be those of {kind}, which are not text; {fix}")
+    if "textinputformat.record.delimiter" in properties.values:
+        raise SpecError("textinputformat.record.delimiter: given without a -mapper program, allowed: with one")
+    ignores_key = bool(mapper.filters) and kind == "TextInputFormat"
+    return steps.input_format(kind, properties, separator=None if ignores_key else INTERNAL_SEPARATOR)
+
+
+class _Commands:
+    """Converts the values of -mapper, -combiner and -reducer to filters."""
+
+    def __init__(self, line: CommandLine, properties: Properties, files: SideFiles, *, runs_here: bool) -> None:
+        self._line, self._properties, self._files, self._runs_here = line, properties, files, runs_here
+
+    def stage(self, role: str) -> Stage:
+        """Return the stage for "mapper", "combiner" or "reducer". Raises SpecError."""
+        command, properties = self._line.one(role), self._properties
+        identity = "IdentityMapper" if role == "mapper" else "IdentityReducer"
+        if command is None or class_name(command) == identity:
+            return Stage(is_text=False)
+        if role == "reducer" and (command.lower() == "aggregate" or class_name(command) == "ValueAggregatorReducer"):
+            return Stage((aggregate,), is_text=False)
+        if role != "combiner" and class_name(command) == "FieldSelectionMapReduce":
+            name = f"mapreduce.fieldsel.{'map' if role == 'mapper' else 'reduce'}.output.key.value.fields.spec"
+            separator = properties.separator("mapreduce.fieldsel.data.field.separator")
+            selection = FieldSelection.parse(name, properties.text(name, "0-:"), separator, is_mapper=role == "mapper")
+            return Stage((selection,), is_text=False)
+        if _JAVA_CLASS.fullmatch(command):
+            raise SpecError(f"-{role}: found the Java class {command}, allowed: a program; jobrunner runs no Java")
+        is_strict = properties.flag("stream.non.zero.exit.is.failure", True)
+        return Stage((Program(role, self._arguments(role, command), (0,) if is_strict else tuple(range(256))),))
+
+    def _arguments(self, role: str, command: str) -> tuple[str, ...]:
+        if not (words := split_command(command)):
+            raise SpecError(f"-{role}: found {command!r}, allowed: a command")
+        if operators := _SHELL_WORDS.intersection(command.split()).intersection(words):
+            hint = "as in Hadoop, no shell runs the command; for one, write sh -c '...'"
+            logger.warning("-%s: %s is passed to %s as an argument: %s", role, min(operators), words[0], hint)
+        program, shipped = words[0], self._files
+        for name, path in shipped.files.items():
+            if "/" in program and os.path.realpath(program) == os.path.realpath(path):
+                program = name
+        for word in map(os.path.normpath, (program, *words[1:2])):  # Hadoop's local runner finds these without -file.
+            is_inside = not os.path.isabs(word) and word.partition("/")[0] not in ("..", *shipped.archives)
+            is_new = word not in shipped.files and word.partition("/")[0] not in shipped.files
+            if is_inside and is_new and os.path.isfile(word) and os.path.getsize(word) <= _SCRIPT_BYTES_MAX:
+                shipped.add(f"-{role}", word, word)
+        is_shipped = os.path.normpath(program).partition("/")[0] in shipped.top_names
+        is_relative = "/" in program and not os.path.isabs(program)
+        paths = (os.environ.get("PATH"), dict(self._line.assignments("cmdenv")).get("PATH"))
+        is_missing = self._runs_here and not any(shutil.which(program, path=path) for path in paths)
+        if not is_shipped and (is_relative or is_missing):
+            raise SpecError(f"-{role}: found {program!r}, allowed: a program on PATH, or one that -file ships")
+        return (program, *words[1:])

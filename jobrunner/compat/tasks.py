@@ -1,0 +1,162 @@
+"""The map and reduce functions of both front ends: a chain of filters, and a sink that turns their lines into pairs.
+
+The shuffle sorts one pair for each key of a chunk of map output, not one for each line:
+
+    value = a block of the key's lines, as the reducer reads them │ how often the block repeats (4 bytes)
+
+Between steps, a value is just a block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, pairwise
+from typing import Any
+
+import msgspec
+
+from jobrunner.compat.key_fields import Shuffling
+from jobrunner.compat.lines import (
+    BLOCK_BYTES,
+    Fields,
+    block_of,
+    cells,
+    column_of,
+    contents,
+    joined,
+    resized,
+    spans,
+    split_lines,
+    trailing_numbers,
+    unterminated,
+)
+from jobrunner.compat.workspace import Filter, TaskSetup, Workspace
+from jobrunner.formats.lazy import arrow, np, pa, pc
+from jobrunner.functions.decorators import whole_task
+
+_CHUNK_BYTES = 1 << 25  # Map output is grouped and combined in chunks of this size.
+
+
+def _pairs(keys: Any, values: Any) -> Any:
+    return pa.RecordBatch.from_arrays([keys, values], ["key", "value"])
+
+
+def _chunks(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+    limits = workspace.task.plan.stage(workspace.task.stage).shuffle
+    return resized(blocks, min(_CHUNK_BYTES, limits.buffer_bytes // 2, limits.record_bytes_max // 4))
+
+
+class Shuffle(msgspec.Struct, frozen=True):
+    """A sink that groups lines by key. `separator` joins key and value for the reducer; None leaves lines unchanged."""
+
+    fields: Fields
+    separator: bytes | None
+    shuffling: Shuffling
+
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[Any]:
+        return (_pairs(*self.group(chunk)) for chunk in _chunks(blocks, workspace))
+
+    def group(self, block: bytes) -> tuple[Any, Any]:
+        """Return the distinct shuffle keys of a block, and for each a value with its lines in their order."""
+        encoded = split_lines(block).dictionary_encode()  # Map output is repetitive, so parse distinct lines only.
+        lines, line_numbers = encoded.dictionary, arrow.numbers_of(encoded.indices)
+        keys, values = self.fields.split(lines)
+        if self.separator is not None:
+            lines = joined(keys, self.separator, values, b"\n")
+        keys = keys.dictionary_encode()
+        if len(keys.dictionary) == len(lines):
+            blocks, repeats = lines, np.bincount(line_numbers)
+        else:
+            key_numbers = arrow.numbers_of(keys.indices)[line_numbers]
+            packed = key_numbers.astype(np.int64) << 32 | np.arange(len(key_numbers))  # Faster than a stable argsort.
+            packed.sort()
+            data, offsets = contents(lines.take(arrow.number_column(line_numbers[packed & 0xFFFFFFFF])))
+            blocks = column_of(data, offsets[np.append(0, np.cumsum(np.bincount(key_numbers)))])
+            repeats = np.ones(len(blocks))
+        return self.shuffling.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
+
+
+def _expanded(values: Any) -> Iterator[bytes]:
+    """Yield the lines in a column of shuffle values, in blocks of limited size."""
+    data, offsets = contents(values)
+    blocks, repeats = spans(data, offsets[:-1], offsets[1:] - 4), trailing_numbers(values).astype(np.int64)
+    totals = np.cumsum((np.diff(offsets) - 4) * repeats)
+    ends = np.flatnonzero(np.diff(totals // BLOCK_BYTES)) + 1
+    for start, end in pairwise([0, *ends.tolist(), len(values)]):
+        yield block_of(pc.binary_repeat(blocks[start:end], arrow.number_column(repeats[start:end])))
+
+
+class Combiner(msgspec.Struct, frozen=True):
+    """A filter that sorts each chunk of map output as `shuffle` would, and runs `filters` on it."""
+
+    shuffle: Shuffle
+    filters: tuple[Filter, ...]
+
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+        from jobrunner.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
+
+        for chunk in _chunks(blocks, workspace):
+            keys, values = self.shuffle.group(chunk)
+            values = values.take(arrow.number_column(sort_order(keys)))
+            yield from _filtered(_expanded(values), self.filters, workspace)
+
+
+class Output(msgspec.Struct, frozen=True):
+    """A sink for the job's output, which joins each key and value with `separator`.
+
+    Without `fields`, lines are written unchanged. Without `separator`, the output format receives both as strings.
+    """
+
+    fields: Fields | None = None
+    separator: bytes | None = None
+
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[Any]:
+        for lines in map(split_lines, resized(blocks, BLOCK_BYTES)):
+            if self.fields is None:
+                yield _pairs(unterminated(lines), pa.nulls(len(lines)))
+                continue
+            keys, values = self.fields.split(lines)
+            if self.separator is not None:
+                yield _pairs(joined(keys, self.separator, values), pa.nulls(len(lines)))
+            else:
+                yield _pairs(_strings(keys), _strings(values))
+
+
+def _strings(column: Any) -> Any:
+    try:
+        return column.cast(pa.string())
+    except pa.ArrowInvalid:
+        return arrow.text_column([row.decode("utf-8", "surrogateescape") for row in column.to_pylist()])
+
+
+def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[Any]:
+    """A sink for the input of the next step. All keys are equal, so the lines keep their order."""
+    limit = workspace.task.plan.stage(workspace.task.stage).shuffle.record_bytes_max
+    for block in resized(blocks, min(BLOCK_BYTES, limit // 2)):
+        yield _pairs(column_of(b"", [0, 0]), column_of(block, [0, len(block)]))
+
+
+def _filtered(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspace: Workspace) -> Iterator[bytes]:
+    for one in filters:
+        blocks = one(blocks, workspace)
+    return blocks
+
+
+@whole_task
+class Pipeline(msgspec.Struct, frozen=True):
+    """The function of a map or reduce task. The last column of its batches holds lines or values."""
+
+    task_setup: TaskSetup
+    filters: tuple[Filter, ...]
+    sink: Any
+    is_reduce: bool = False
+
+    def __call__(self, batches: Iterator[Any]) -> Iterator[Any]:
+        columns = (batch.columns[-1] for batch in batches)
+        blocks = chain.from_iterable(map(_expanded, columns)) if self.is_reduce else map(block_of, columns)
+        if self.is_reduce:
+            if (first := next(blocks, None)) is None:  # Hadoop discards what a reducer prints without input.
+                return
+            blocks = chain([first], blocks)
+        with Workspace(self.task_setup) as workspace:
+            yield from self.sink(_filtered(blocks, self.filters, workspace), workspace)

@@ -1,0 +1,163 @@
+"""What a Hadoop task provides to its programs: a working directory, an environment, and the `reporter:` protocol."""
+
+import contextlib
+import io
+import os
+import re
+import sys
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+
+from jobrunner.compat.properties import environment_of
+from jobrunner.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
+from jobrunner.storage.urls import is_local, local_path, shown_url
+
+_TAIL_CHARS = 1_500  # Fits in a failure message.
+_LINE_BYTES_MAX = 1 << 16  # A longer line on stderr is logged in parts.
+_COUNTER = re.compile(r"counter:([^,]*),([^,]*),([+-]?\d+)\s*", re.ASCII)
+
+
+class TaskSetup(msgspec.Struct, frozen=True):
+    """The part of a Workspace that is the same for all tasks of a step.
+
+    files:       Names of the shipped files, directories and archives.
+    properties:  The job's Hadoop properties.
+    variables:   Further environment variables, which take precedence.
+    reduces:     The name of the step's reduce stage, or "".
+    file_scheme: The prefix of a local input file's path in the environment.
+    """
+
+    files: tuple[str, ...]
+    properties: dict[str, str]
+    variables: dict[str, str]
+    reduces: str = ""
+    file_scheme: str = "file:"
+
+
+class Workspace(contextlib.ExitStack):
+    """The surroundings of one attempt. Filters register their cleanup with it.
+
+    Unlike the directory that all tasks of a job share, `directory` is private, because programs write to it.
+    """
+
+    def __init__(self, setup: TaskSetup) -> None:
+        super().__init__()
+        self.task: Task = task()
+        self.directory = os.path.join(self.task.scratch_directory, "work")
+        self.temporary = os.path.join(self.task.scratch_directory, "tmp")
+        self.loaded: dict[str, Any] = {}  # What filters keep between their runs in this attempt.
+        self._setup = setup
+        self._log = sys.stderr
+        os.mkdir(self.directory)
+        os.mkdir(self.temporary)
+        for name in setup.files:
+            os.symlink(self.task.file(name), os.path.join(self.directory, name))
+            self.make_executable(name)
+        self.environment = environment_of(setup.properties | self._task_properties()) | setup.variables
+
+    @property
+    def input_file(self) -> str:
+        """The path or URL of a map task's file, as it was listed: a symbolic link is not resolved."""
+        plan = self.task.plan
+        file = plan.inputs[plan.splits[plan.split_of(self.task.attempt_id)][0].file]
+        url: str = file.link or file.url
+        return local_path(url) if is_local(url) else url
+
+    def make_executable(self, path: str) -> None:
+        """Allow a shipped file to be executed, as Hadoop does. Any other path is left alone."""
+        name = os.path.normpath(path).partition("/")[0]
+        path = os.path.realpath(os.path.join(self.directory, path))
+        if name in self._setup.files and os.path.isfile(path) and not os.access(path, os.X_OK):
+            root = os.path.realpath(self.task.file(name))
+            if os.path.commonpath([root, path]) == root:  # An archive may contain links to other files.
+                os.chmod(path, 0o555)
+
+    def reporter(self) -> "Reporter":
+        """Return a new stream for a filter's stderr."""
+        prefix = self._setup.properties.get("stream.stderr.reporter.prefix", "reporter:")
+        return Reporter(self.task, prefix, self._log.write)
+
+    def _task_properties(self) -> dict[str, str]:
+        task, plan, reduces = self.task, self.task.plan, self._setup.reduces
+        is_map = task.stage != reduces
+        step = plan.stage(task.stage).step
+        # Programs parse these ids, so they have Hadoop's form.
+        job = f"{zlib.crc32(task.job.encode())}_{step + 1:04d}"
+        name = f"{job}_{'m' if is_map else 'r'}_{task.partition:06d}"
+        properties = {
+            "mapreduce.job.id": f"job_{job}",
+            "mapreduce.job.name": plan.name,
+            "mapreduce.job.maps": str(next(stage.tasks for stage in plan.stages if stage.step == step)),
+            "mapreduce.job.reduces": str(plan.stage(reduces).tasks if reduces else 0),
+            "mapreduce.job.local.dir": self.temporary,
+            "mapreduce.task.id": f"task_{name}",
+            "mapreduce.task.attempt.id": f"attempt_{name}_{task.attempt}",
+            "mapreduce.task.partition": str(task.partition),
+            "mapreduce.task.ismap": str(is_map).lower(),
+            "mapreduce.task.timeout": str(plan.attempt.timeout_ms),
+            "mapreduce.output.fileoutputformat.outputdir": self._uri(shown_url(plan.output.url)),
+        }
+        if isinstance(task.split, SplitInfo):
+            properties["mapreduce.map.input.file"] = self._uri(self.input_file)
+            properties["mapreduce.map.input.start"] = str(task.split.start)
+            properties["mapreduce.map.input.length"] = str(task.split.length)
+        return properties
+
+    def _uri(self, url: str) -> str:
+        path = url.removeprefix("file://")
+        return url if "://" in path else self._setup.file_scheme + path
+
+
+class Reporter(io.RawIOBase):
+    """A filter's stderr. It applies `reporter:` lines, and passes all others to the attempt's log."""
+
+    def __init__(self, task: Task, prefix: str, log: Callable[[str], object]) -> None:
+        self._task, self._prefix, self._log = task, prefix, log
+        self._partial = b""
+        self._tail = self._status = ""
+
+    def writable(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        """Stay open, even if a wrapper of this stream is discarded."""
+
+    def write(self, data: Any) -> int:
+        *lines, self._partial = (self._partial + bytes(data)).split(b"\n")
+        for line in lines:
+            self._handle(line.decode("utf-8", "backslashreplace"))
+        if len(self._partial) > _LINE_BYTES_MAX:
+            self.finish()
+        self._task.progress()
+        return len(data)
+
+    def finish(self) -> None:
+        """Handle an unterminated last line."""
+        if self._partial:
+            line, self._partial = self._partial, b""
+            self._handle(line.decode("utf-8", "backslashreplace"))
+
+    def summary(self) -> str:
+        """Describe the end of the stream, for a failure message."""
+        self.finish()
+        status = f"its last status was {self._status!r:.100}; " if self._status else ""
+        return status + (f"its stderr ends with: {self._tail.strip()}" if self._tail.strip() else "its stderr is empty")
+
+    def _handle(self, line: str) -> None:
+        if line.startswith(self._prefix):
+            report = line[len(self._prefix) :]
+            if match := _COUNTER.fullmatch(report):
+                self._task.counter(f"{match[1].lstrip()}/{match[2]}"[:NAME_CHARS_MAX]).add(int(match[3]))
+                return
+            if report.startswith("status:"):
+                self._status = report.removeprefix("status:").strip()
+                return
+        self._log(f"{line}\n")
+        self._tail = f"{self._tail}{line}\n"[-_TAIL_CHARS:]
+
+
+# Takes blocks of lines, and yields blocks of lines. It must not keep state between calls, except in the workspace.
+Filter = Callable[[Iterator[bytes], Workspace], Iterator[bytes]]

@@ -1,0 +1,127 @@
+"""Streaming command lines, run in this process. The long tests compare with real Hadoop."""
+
+import logging
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jobrunner import Job
+from jobrunner.compat.command_line import CommandLine
+from jobrunner.compat.steps import SideFiles
+from jobrunner.compat.streaming import streaming_job
+from jobrunner.errors import SpecError, TaskError
+from jobrunner.testing import run_inline
+
+COMPARATOR = "-D mapred.output.key.comparator.class=org.apache.hadoop.mapred.lib.KeyFieldBasedComparator"
+
+
+def job_of(options: str) -> Job:
+    with SideFiles() as files:
+        return streaming_job(CommandLine.parse(["-input", "in", *shlex.split(options)]), files, runs_here=True)
+
+
+def run(options: str, lines: list[str], counters: dict[str, int] | None = None) -> list[str]:
+    pairs = run_inline(job_of(options), [f"{line}\n" for line in lines], reducers=1, counters=counters)
+    return [line.decode() for line, _ in pairs]
+
+
+def test_key_fields_are_rejoined_with_a_tab() -> None:
+    options = "-mapper cat -D stream.map.output.field.separator=:: -D stream.num.map.output.key.fields=2"
+    assert run(options, ["b::c", "a:::b::c::d", "a"]) == ["a\t", "a:::b\tc::d", "b::c\t"]
+
+
+def test_combiner_keeps_secondary_sort() -> None:
+    options = "-mapper cat -combiner cat -reducer cat -D stream.num.map.output.key.fields=2"
+    assert run(options, [f"k\t{number}\tv" for number in (1, 3, 5, 2, 4)]) == [f"k\t{n}\tv" for n in range(1, 6)]
+
+
+def test_keys_that_compare_equal_stay_distinct() -> None:
+    options = f"-mapper cat -reducer cat {COMPARATOR} -D mapred.text.key.comparator.options=-n"
+    assert run(options, ["1.50\ta", " 3\tb", "1.5\tc", "1.50\td"]) == ["1.5\tc", "1.50\ta", "1.50\td", " 3\tb"]
+
+
+def test_aggregate_sums_do_not_wrap() -> None:
+    lines = [f"LongValueSum:a:b\t{2**62}"] * 2 + ["DoubleValueSum:c\t1e7"]
+    assert run("-mapper cat -reducer aggregate", lines) == ["c\t1.0E7", f"a:b\t{2**63}"]
+
+
+def test_reporter_lines_become_counters(capsys: pytest.CaptureFixture[str]) -> None:
+    script = "echo reporter:counter:g,n,2; echo reporter:status:busy; echo reporter:counter:bad; printf note"
+    run(f"-mapper \"sh -c '({script}) >&2'\"", ["a", "b"], counters := {})
+    assert counters == {"g/n": 4}
+    assert capsys.readouterr().err == "reporter:counter:bad\nnote\n" * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("-mapper \"sh -c 'echo no disk >&2; exit 3'\"", "mapper .* status 3.* no disk"),
+        ("-mapper cat -reducer \"sh -c 'kill -9 $$'\" -D stream.non.zero.exit.is.failure=false", "reducer .* signal 9"),
+        ("-mapper cat -combiner false", "combiner `false`"),
+        ("-mapper cat -reducer aggregate", "key b'a'"),
+    ],
+)
+def test_failure_names_the_program(options: str, message: str) -> None:
+    with pytest.raises(TaskError, match=message):
+        run(options, ["a"])
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ("-maper cat", "mapper"),
+        ("-mapper", "-mapper"),
+        ("-mapper wc -l", "-l"),
+        ("-mapper cat -mapper wc", "wc"),
+        ("-mapper no-such-program", "no-such-program"),
+        ("-mapper com.example.Mapper", "Java class"),
+        ("-reducer cat", "-mapper cat"),
+        ("-mapper cat -file missing", "missing"),
+        ("-mapper cat -numReduceTasks -1", "-1"),
+        ("-mapper cat -io typedbytes", "typedbytes"),
+        ("-mapper cat -D stream.map.output=rawbytes", "rawbytes"),
+        ("-mapper cat -inputreader StreamXmlRecord", "-inputreader"),
+        ("-mapper cat -inputformat com.example.TextInputFormat", "com.example"),
+        ("-mapper cat -outputformat org.apache.hadoop.mapred.lib.MultipleTextOutputFormat", "Multiple"),
+        ("-mapper cat -partitioner org.apache.hadoop.mapred.lib.TotalOrderPartitioner", "TotalOrder"),
+        ("-mapper cat -fs hdfs://host", "hdfs://host"),
+        ("-mapper cat -D mapred.output.value.groupfn.class=x", "groupfn"),
+        ("-mapper cat -D mapreduce.map.failures.maxpercent=5", "maxpercent"),
+        ("-mapper cat -D mapreduce.map.skip.maxrecords=1", "skip"),
+        ("-mapper cat -D mapreduce.input.linerecordreader.line.maxlength=9", "maxlength"),
+        ("-mapper cat -D mapred.output.compress=true", "DefaultCodec"),
+        (f"-mapper cat {COMPARATOR} -D mapred.text.key.comparator.options=-k1,1g", "-k1,1g"),
+    ],
+)
+def test_option_that_could_change_the_result_is_refused(options: str, named: str) -> None:
+    with pytest.raises(SpecError, match=named):
+        job_of(options)
+
+
+def test_harmless_options_are_named_in_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.WARNING):
+        job_of("-mapper cat -libjars a.jar -verbose -D mapreduce.map.memory.mb=1 -D my.own=1 -D mapred.reduce.tasks=2")
+    assert [text.partition(": ")[2] for text in caplog.messages] == ["-libjars, -verbose, mapreduce.map.memory.mb"]
+
+
+def test_configuration_file_precedes_options(tmp_path: Path) -> None:
+    entry = "<property><name>{}</name><value>{}</value></property>".format
+    (tmp_path / "c.xml").write_text(f"<configuration>{entry('a', 'x')}{entry('b', '${a}')}</configuration>")
+    assert run(f"-D a=y -conf {tmp_path}/c.xml -mapper 'printenv b'", ["1"]) == ["y\t"] * 2
+
+
+def test_input_lists_and_braces_are_expanded() -> None:
+    line = CommandLine.parse(["-input", "a,s3a://b/{1,2}/x", "file:/c", "-input", "d"])
+    assert line.inputs == ["a", "s3://b/1/x", "s3://b/2/x", "/c", "d"]
+
+
+def test_front_ends_are_imported_only_when_used() -> None:
+    code = (
+        "import jobrunner.cli.app, jobrunner.api.run, sys; jobrunner.cli.app.make_app(); "
+        "assert not [name for name in sys.modules if name.startswith(('jobrunner.compat', 'mrjob'))]; "
+        "import jobrunner.compat.streaming; assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
