@@ -206,6 +206,19 @@ class JobOptions(TypedDict, total=False):
     job_id: Annotated[
         str | None, Option(_JOB_ID, "Job id, as j-... or a UUID. Resubmitting with the same id is idempotent.")
     ]
+    resume: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "Reuse the finished tasks of the last failed, killed or interrupted run with this output, where their "
+            "code, parameters and input are unchanged.",
+            False,
+        ),
+    ]
+    checkpoint: Annotated[
+        str | PathLike[str] | None,
+        Option(_URL, "Also keep finished work on this shared storage, so that it outlives workers and the cluster."),
+    ]
     name: Annotated[str, Option(typed(str, "text", "NAME"), "Name to show for the job, unless it has its own.", "")]
     queue: Annotated[str, Option(_NAME, "Queue whose share of the slots the job uses.", DEFAULT_QUEUE)]
     priority: Annotated[

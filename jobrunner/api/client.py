@@ -53,6 +53,7 @@ from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
     from jobrunner.api.doctor import DoctorReport
+    from jobrunner.api.resume import KeptWork
 
 
 _BACKUP_BYTES_MAX = 1 << 32
@@ -206,6 +207,17 @@ class Client:
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
         return self.connection.call(GetCluster(stale), ClusterInfo)
+
+    def kept_work(self, user: str, output: str) -> "KeptWork":
+        """Return the workers' stores of finished work, for resuming a job of this user and output. Internal."""
+        from jobrunner.api.resume import KeptWork
+        from jobrunner.resume.stores import WorkerStore
+        from jobrunner.rpc.tls import certificates_of
+
+        certificates, workers = certificates_of(self.settings.cluster), self.cluster().workers
+        stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
+        committed = (one for one in self.jobs(user=user, states=[JobState.COMMITTED]) if one.output == output)
+        return KeptWork(stores, max((one.submitted_ms for one in committed), default=-1))
 
     def cluster_history(self) -> ClusterEventLog:
         """Return the cluster event log: the retained worker and master events, oldest first."""

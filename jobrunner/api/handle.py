@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import logging
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.values import WARNING_PREFIX, parse_priority
 from jobrunner.spec.params import unread_warnings
+from jobrunner.spec.reuse_counters import reuse_lines
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import compression_of
 
@@ -272,22 +274,44 @@ def result_of(status: JobStatus) -> JobResult:
     )
 
 
-def result_for_python(status: JobStatus, cluster: str) -> JobResult:
+def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = True) -> JobResult:
     """Return `result_of(status)`, logging warnings and annotating errors. The CLI does its own reporting.
 
     `cluster` holds the CLI options that select the cluster, such as "--dir .jobrunner".
     """
     try:
         result = result_of(status)
-    except TaskError as error:
-        _explain(error, status, cluster)
+    except (TaskError, JobKilled) as error:
+        _explain(error, status, cluster, is_resumable=is_resumable)
         raise
+    for line in reuse_report(status):
+        logger.warning("resume: %s", line)
     for warning in unread_warnings(status.counters):
         logger.warning("%s", warning)
     for name in status.counters:
         if name.startswith(WARNING_PREFIX):
             logger.warning("on a worker: %s", name.removeprefix(WARNING_PREFIX))
     return result
+
+
+def resume_note(command: str) -> str:
+    """Return how to resume a job, given the command that submitted it as `status` shows it."""
+    if not command.startswith("jobrunner "):
+        return "to reuse its finished tasks, run it again with resume=True"
+    if command.endswith("..."):
+        return "to reuse its finished tasks, run it again with --resume"
+    words = shlex.split(command)
+    end = words.index("--") if "--" in words else len(words)
+    # The same job id would refer to the job that has ended.
+    dropped = {at for at, word in enumerate(words[:end]) if word.partition("=")[0] in ("--resume", "--job-id")}
+    dropped |= {at + 1 for at in dropped if words[at] == "--job-id"}
+    kept = [word for at, word in enumerate(words[:end]) if at not in dropped]
+    return f"to resume it: {shlex.join([*kept, '--resume', *words[end:]])}"
+
+
+def reuse_report(status: JobStatus) -> Iterator[str]:
+    """Yield lines about the finished work that a job has reused or rejected."""
+    return reuse_lines(status.counters, [(stage.name, stage.tasks) for stage in status.stages])
 
 
 class WorkerTraceback(Exception):
@@ -297,8 +321,8 @@ class WorkerTraceback(Exception):
         return f"\n{self.args[0]}"
 
 
-def _explain(error: TaskError, status: JobStatus, cluster: str) -> None:
-    """Annotate `error` with the failing record, the replay command and the remote traceback."""
+def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resumable: bool) -> None:
+    """Annotate `error` with the failing record, how to replay and resume, and the remote traceback."""
     reason = status.error
     if reason is None:
         return
@@ -306,6 +330,8 @@ def _explain(error: TaskError, status: JobStatus, cluster: str) -> None:
         error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
     if reason.attempt is not None and ran_user_code(status, reason.attempt):
         error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}")
+    if is_resumable:
+        error.add_note(resume_note(""))
     if reason.traceback:
         error.__cause__ = WorkerTraceback(reason.traceback)
         # IPython calls this hook instead of printing jobrunner's internal frames.

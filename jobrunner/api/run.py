@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,18 +18,19 @@ import msgspec
 
 from jobrunner.api.client import Client
 from jobrunner.api.definition import JobDefinition
-from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python
+from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python, resume_note
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.formats.registry import is_table
 from jobrunner.host import default_slots
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.protocol.client import JobState, JobStatus, Keeping
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, check_names, resolve_options, select_options
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import ClusterSection, Settings
 
 if TYPE_CHECKING:
+    from jobrunner.api.resume import KeptWork
     from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.cluster.ray.job import RayJobCluster
@@ -40,6 +41,7 @@ logger = logging.getLogger(__name__)
 _CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
 
 _NOTIFICATIONS_S, _POLL_S = 10.0, 0.05
+_TOO_LATE = "too late"
 
 
 class EmbeddedEnd(msgspec.Struct, frozen=True):
@@ -47,6 +49,7 @@ class EmbeddedEnd(msgspec.Struct, frozen=True):
 
     status: JobStatus
     kept: Path | None  # The cluster's directory, which is kept if the job did not commit.
+    is_resumable: bool = False  # Its finished work is kept.
 
 
 def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
@@ -66,7 +69,7 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         settings, request = resolve_settings(launch["settings"]), make_request(job, **options)
         with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
             end = run_embedded(on_ray, built, notebook_progress())
-        return result_for_python(end.status, f"--dir {end.kept}")
+        return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
     launcher = prefork_embedded(may_fork=not _has_table_threads(job))
     try:
         settings = resolve_settings(launch["settings"])
@@ -79,7 +82,7 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     with launcher.start(settings, masters=launch["masters"], workers=workers, slots=slots) as cluster:
         built = prepare_embedded(cluster, job, request, settings, workers=workers, slots=slots)
         end = run_embedded(cluster, built, notebook_progress())
-    return result_for_python(end.status, f"--dir {end.kept}")
+    return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
 
 
 def _has_table_threads(job: JobDefinition) -> bool:
@@ -95,7 +98,8 @@ def prepare_embedded(
     from jobrunner.api.leftovers import clean_up_leftovers
 
     clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
-    built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True)
+    kept = partial(_cached_work, settings)
+    built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
     check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
     return built
@@ -131,6 +135,17 @@ def prepare_on_ray(
         built = prepare(job, request, settings, slots=lambda: cluster().slots)
         cluster().begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
         yield cluster(), built
+
+
+def _cached_work(settings: Settings, user: str, output: str) -> "KeptWork":
+    """Return the finished work of this user's embedded runs, including those that were killed."""
+    from jobrunner.api.resume import KeptWork
+    from jobrunner.cluster.run_directory import save_killed_runs
+    from jobrunner.resume.retention import cache_store, expire
+
+    save_killed_runs(settings.resume)
+    expire(cache_store().url, settings.resume)
+    return KeptWork([cache_store()])
 
 
 def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
@@ -173,11 +188,17 @@ def run_embedded(
             if settings.notify:
                 _wait_for_notifications(handle)
         if status.state is JobState.COMMITTED:
+            if built.plan.resume is not None:
+                cluster.job_committed(built.plan.resume.lineage)
             return EmbeddedEnd(status, None)
         if cluster.is_deleted:
             raise Unavailable(f"job {status.id} is {status.state}")
         cluster.keep()
-        return EmbeddedEnd(status, cluster.directory)
+        return EmbeddedEnd(status, cluster.directory, _is_resumable(cluster, built))
+    except KeyboardInterrupt as interrupt:
+        if _is_resumable(cluster, built) and _TOO_LATE not in str(interrupt):
+            interrupt.add_note(resume_note(built.submit.command))
+        raise
     except (JobrunnerError, CancelledError) as error:
         if cluster.is_deleted:
             message = f"{cluster.directory} was deleted while in use by this run's cluster: run the job again"
@@ -185,6 +206,11 @@ def run_embedded(
         cluster.keep()
         error.add_note(f"the logs of masters and workers are kept in {cluster.directory}")
         raise
+
+
+def _is_resumable(cluster: "JobCluster", built: "BuiltJob") -> bool:
+    keeps = built.submit.keeps
+    return keeps is Keeping.CHECKPOINT or (keeps is Keeping.WORKERS and cluster.keeps_finished_work)
 
 
 def _follow(
@@ -206,7 +232,9 @@ def _follow(
         if end is None or end.state is not JobState.COMMITTED:
             raise
         reason = interrupt.args[0] if interrupt.args else "interrupted"
-        raise KeyboardInterrupt(f"{reason}, too late: job {end.id} is committed, its output is {end.output}") from None
+        raise KeyboardInterrupt(
+            f"{reason}, {_TOO_LATE}: job {end.id} is committed, its output is {end.output}"
+        ) from None
 
 
 def _wait_for_notifications(handle: JobHandle) -> None:

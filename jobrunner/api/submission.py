@@ -31,7 +31,7 @@ from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.map_tasks import final_tasks, wanted_tasks
 from jobrunner.api.pipes import pipe_name, store_pipe
 from jobrunner.api.secret_masking import mask_params, program_command
-from jobrunner.api.shipping.pickling import pack_job, step_codes
+from jobrunner.api.shipping.pickling import pack_job, snapshot_of, step_codes
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext
@@ -63,6 +63,7 @@ from jobrunner.storage.urls import canonical_url, refuse_ray_working_directory, 
 from jobrunner.system import machine_bytes
 
 if TYPE_CHECKING:
+    from jobrunner.api.resume import KeptWork, Resumption
     from jobrunner.planner.build import BuiltJob
     from jobrunner.spec.job import JobSpec
     from jobrunner.spec.plan_values import CommitPlan, InputFile, OutputTarget
@@ -114,6 +115,7 @@ class Destination(Protocol):
     settings: Settings
 
     def slots(self) -> int: ...
+    def kept_work(self, user: str, output: str) -> "KeptWork": ...
 
 
 def submit(cluster: Destination, job: JobDefinition, request: JobRequest) -> JobHandle:
@@ -123,22 +125,28 @@ def submit(cluster: Destination, job: JobDefinition, request: JobRequest) -> Job
             cluster.connection.call(GetJob(request.job_id), JobStatus)
             return JobHandle(cluster.connection, request.job_id)  # Skip validation: its output may exist by now.
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
-    return send(cluster, prepare(job, request, cluster.settings, slots=cluster.slots, one_host=one_host))
+    built = prepare(job, request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
+    return send(cluster, built)
 
 
 def prepare(
-    job: JobDefinition, request: JobRequest, settings: Settings, *, slots: Callable[[], int], one_host: bool = False
+    job: JobDefinition,
+    request: JobRequest,
+    settings: Settings,
+    *,
+    slots: Callable[[], int],
+    one_host: bool = False,
+    kept: "Callable[[str, str], KeptWork] | None" = None,
 ) -> "BuiltJob":
     """Validate the job, list its input and plan it.
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
-    workers run on this machine.
+    workers run on this machine. `kept` returns the cluster's finished work for a user and an output, to resume from.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
     from jobrunner.storage.filesystem import use_config_dir
 
-    slots = cache(slots)  # Query the cluster at most once.
     settings = _with_job_settings(job, settings)
     use_config_dir(settings.storage.config_dir)
 
@@ -147,6 +155,8 @@ def prepare(
     _check_extras(spec)
     output = _check_output(spec, settings)
     spec = msgspec.structs.replace(spec, output_format=output.format or spec.output_format)
+    resumption = _resumption(request, spec, output.url, settings, kept)
+    slots = resumption.planned_slots(slots)
 
     mappers = request.options["mappers"]
     settings = _without_file_limit(settings) if mappers else settings
@@ -158,7 +168,9 @@ def prepare(
     listing = _split_compressed(job, spec, listing, settings, slots)
     listing, unsplittable = _check_sources(job, spec, listing, settings)
 
-    return _plan(job, request, spec, output, listing, unsplittable, settings, spools, slots=slots, one_host=one_host)
+    return _plan(
+        job, request, spec, output, listing, unsplittable, settings, spools, resumption, slots=slots, one_host=one_host
+    )
 
 
 def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
@@ -309,6 +321,18 @@ def _check_partitioning(spec: "JobSpec", url: str) -> None:
     columns = {name: list(format.partitioning()) for name, format in (formats | spec.named_outputs).items()}
     if dropped := [name for (output, key), name in old.items() if list(path_columns(key)) != columns.get(output)]:
         raise SpecError(f"output: {describe_dropped(shown_url(url), dropped)}")
+
+
+def _resumption(
+    request: JobRequest, spec: "JobSpec", output: str, settings: Settings, kept: "Callable[[str, str], KeptWork] | None"
+) -> "Resumption":
+    """Check the checkpoint, and look for finished work if the run resumes."""
+    from jobrunner.api.resume import KeptWork, Resumption, check_checkpoint, scope_for
+
+    options, user = request.options, request.options["user"] or this_user()
+    checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output) if options["checkpoint"] else ""
+    work = (kept(user, output) if kept else KeptWork()) if options["resume"] else None
+    return Resumption(scope_for(user, output, spec.name), settings.resume, checkpoint, work)
 
 
 def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
@@ -479,6 +503,7 @@ def _plan(
     unsplittable: frozenset[int],
     settings: Settings,
     spools: Spools,
+    resumption: "Resumption",
     *,
     slots: Callable[[], int],
     one_host: bool,
@@ -492,7 +517,9 @@ def _plan(
         settings = msgspec.structs.replace(
             settings, shuffle=msgspec.structs.replace(settings.shuffle, compression="none")
         )
-    code = pack_job(job, spools, bytes_max=settings.limits.job_bytes_max)
+    snapshot = snapshot_of(job)
+    code = pack_job(job, spools, snapshot=snapshot, bytes_max=settings.limits.job_bytes_max)
+    resumption.read_code(job, snapshot, code)
     if spec.has_reduce and request.options["reducers"] is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = any(stage.has_builtin_reducer for stage in spec.stages)
@@ -502,12 +529,13 @@ def _plan(
         spec,
         listing,
         settings,
-        cuts=_sample_cuts(job, spec, listing, settings, code, has_whole_files=bool(unsplittable)),
+        cuts=resumption.earlier_cuts(job, spec.reducers)
+        or _sample_cuts(job, spec, listing, settings, code, has_whole_files=bool(unsplittable)),
         code=code,
         target=output,
         hash_version=HASH_VERSION,
         submitted_ms=time.time_ns() // 1_000_000,
-        user=request.options["user"] or _user(),
+        user=request.options["user"] or this_user(),
         slots=slots() if foldable and not has_one_map else 0,
         uncut=unsplittable,
         shown_params=mask_params(spec.params),
@@ -516,6 +544,7 @@ def _plan(
         brings_files=bool(job.files or job.archives or job.requirements or job.keeps_processes),
         seeds=draw_seeds(),
         spools=spools,
+        revise=resumption.complete,
     )
     if 2 * (tasks := len(built.plan.splits)) <= (mappers := request.options["mappers"] or 0):
         logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, tasks)
@@ -558,7 +587,8 @@ def _sample_cuts(
         )
 
 
-def _user() -> str:
+def this_user() -> str:
+    """Return the name under which jobs are submitted by default."""
     try:
         return getpass.getuser()
     except (OSError, KeyError, ImportError):  # A container's user may have no name.

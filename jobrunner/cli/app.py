@@ -48,6 +48,7 @@ class ErrorReportingGroup(TyperGroup):
             raise typer.Exit(SpecError.exit_status) from None
         except KeyboardInterrupt as interrupt:
             print(f"jobrunner: {interrupt.args[0] if interrupt.args else 'interrupted'}", file=sys.stderr)
+            _print_notes(interrupt)
             raise typer.Exit(INTERRUPTED) from None
 
 
@@ -58,6 +59,10 @@ def report(error: JobrunnerError) -> None:
         print(str(trace).rstrip("\n"), file=sys.stderr)
     message = " ".join(str(error).split()) or type(error).__name__
     print(f"jobrunner: {message}", file=sys.stderr)
+    _print_notes(error)
+
+
+def _print_notes(error: BaseException) -> None:
     for note in getattr(error, "__notes__", ()):
         print(f"jobrunner: {note}", file=sys.stderr)
 

@@ -7,14 +7,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from jobrunner.cli.connect import ClusterOptions, locate, open_client
 from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
-from jobrunner.errors import CommitRefused, CorruptData, SpecError
+from jobrunner.errors import CommitRefused, CorruptData, SpecError, Unavailable
 
 if TYPE_CHECKING:
     from jobrunner.commit.recovery import Leftover
 
+_CONNECT_S = 3.0  # A stopped cluster must not delay `gc` for long.
 
 OutputArg = Annotated[str, typer.Argument(metavar="OUTPUT", help="Output directory or URL.", show_default=False)]
 
@@ -62,27 +64,38 @@ def gc(
     ] = None,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the files instead of listing them.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation before deleting.")] = False,
+    checkpoint: Annotated[
+        str | None, typer.Option("--checkpoint", metavar="URL", help="Also look for finished work in this checkpoint.")
+    ] = None,
     config: ConfigOpt = None,
     sets: SetOpt = None,
 ) -> None:
-    """List or delete temporary files left by dead jobs.
+    """List or delete what dead jobs left behind.
 
-    Jobs clean up after themselves unless all masters or workers are lost. Files of jobs running on your cluster are
-    never deleted. If an output is ready to be published, use `jobrunner recover` instead.
+    Failed jobs keep their finished work for --resume. Temporary files remain only if all masters or workers are lost.
+    Files of jobs running on your cluster are never deleted. If an output is ready to be published, use
+    `jobrunner recover` instead.
 
-    Without OUTPUT, searches this machine for directories left by killed `jobrunner run` commands.
+    Without OUTPUT, searches this machine for directories left by killed `jobrunner run` commands. Your finished work
+    for OUTPUT, or for all outputs, is looked for in your cache directory and on the workers of your cluster.
 
     \b
     Examples:
       jobrunner gc /data/counts
       jobrunner gc /data/counts --delete
     """
+    use_stores(checkpoint or output or "", config, sets)
     if output is None:
         _gc_runs(delete=delete)
-        return
+    else:
+        use_stores(output, config, sets)
+        _gc_output(where, output, delete=delete, yes=yes)
+    _gc_finished_work(where, output, checkpoint, delete=delete)
+
+
+def _gc_output(where: ClusterOptions, output: str, *, delete: bool, yes: bool) -> None:
     from jobrunner.commit.registry import committer_at
 
-    use_stores(output, config, sets)
     try:
         location = committer_at(output).open_location(output)
         leftovers = location.leftovers()
@@ -120,6 +133,43 @@ def _gc_runs(*, delete: bool) -> None:
         print("no leftovers from killed runs")
 
 
+def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str | None, *, delete: bool) -> None:
+    from jobrunner.api.submission import this_user
+    from jobrunner.resume.matching import History
+    from jobrunner.resume.retention import cache_store, stores_in_cluster_directory
+    from jobrunner.resume.stores import Store, checkpoint_store, scope_of
+    from jobrunner.storage.urls import canonical_url
+
+    user, running = this_user(), set[str]()
+    stores: list[Store] = [cache_store(), *([checkpoint_store(canonical_url(checkpoint))] if checkpoint else [])]
+    if _has_cluster(where):
+        try:
+            with open_client(replace(where, connect_timeout_s=where.connect_timeout_s or _CONNECT_S)) as client:
+                stores += client.kept_work(user, "").stores
+                running = {job.id for job in client.jobs() if not job.cleaned_up}
+        except Unavailable:
+            print("the cluster is not reachable: skipping its workers on other machines", file=sys.stderr)
+            stores += stores_in_cluster_directory(directory) if (directory := locate(where).directory) else []
+    for store in stores:
+        try:
+            for lineage in store.lineages(scope_of(user, output and canonical_url(output))):
+                if not store.names(lineage):  # Some object stores list deleted directories for a while.
+                    continue
+                history = History(lineage)
+                history.add(store)
+                what = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
+                line = f"{what}: {len(history.tasks)} finished tasks in {store}"
+                if any(run.job in running for run in history.runs.values()):
+                    print(f"{line}; still running")
+                elif delete:
+                    store.delete(lineage)
+                    print(f"deleted: {line}")
+                else:
+                    print(line)
+        except OSError as error:
+            print(f"{store}: {error.strerror or error}", file=sys.stderr)
+
+
 def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:
     """Load object store credentials and options from `storage.config_dir`, as jobs do."""
     from jobrunner.spec.load import load_settings
@@ -132,14 +182,20 @@ def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:
 
 def _running(where: ClusterOptions) -> set[str]:
     """Return the ids of jobs that are not yet cleaned up, or an empty set if there is no cluster."""
+    if not _has_cluster(where):
+        return set()
+    with open_client(where) as client:
+        return {job.id for job in client.jobs() if not job.cleaned_up}
+
+
+def _has_cluster(where: ClusterOptions) -> bool:
     try:
         locate(where)
     except SpecError:
         if where.cluster or where.directory:
             raise
-        return set()
-    with open_client(where) as client:
-        return {job.id for job in client.jobs() if not job.cleaned_up}
+        return False
+    return True
 
 
 def _line(one: "Leftover", running: set[str], output: str) -> str:

@@ -69,6 +69,7 @@ def run(
     Examples:
       jobrunner run wordcount.py books/ | head
       jobrunner run wordcount.py:job 'logs/*.txt' --output counts --reducers 4 --if-exists replace
+      jobrunner run wordcount.py books/ --output counts --resume
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       curl -s https://example.com/events | jobrunner run events.py - --input-format jsonl --mappers 8
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
@@ -208,7 +209,7 @@ def _run_embedded(
     _conclude(
         end.status,
         as_json=as_json,
-        kept=end.kept,
+        end=end,
         file_format=built.plan.output.format,
         prints=prints,
         shows_counters=arguments.is_foreign,
@@ -230,7 +231,7 @@ def _run_on_ray(
     job, request = _load(arguments)
     with _signals_as_interrupts(), prepare_on_ray(job, request, settings, launch) as (cluster, built):
         end = _run_built(cluster, built, _usable_slots(job, request, lambda: cluster.slots))
-    _conclude(end.status, as_json=as_json, kept=end.kept, shows_counters=arguments.is_foreign)
+    _conclude(end.status, as_json=as_json, end=end, shows_counters=arguments.is_foreign)
 
 
 def _usable_slots(job: "Job", request: "JobRequest", slots: Callable[[], int]) -> Callable[[], int]:
@@ -350,7 +351,7 @@ def _conclude(
     status: "JobStatus",
     *,
     as_json: bool,
-    kept: Path | None = None,
+    end: "EmbeddedEnd | None" = None,
     where: ClusterOptions | None = None,
     file_format: OutputFormat | None = None,
     prints: bool = False,
@@ -358,9 +359,9 @@ def _conclude(
 ) -> None:
     """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status.
 
-    `kept` is the retained directory of a job cluster; `where` identifies a long-running cluster.
+    `end` is the outcome on a job cluster; `where` identifies a long-running cluster.
     """
-    from jobrunner.api.handle import ran_user_code, result_of
+    from jobrunner.api.handle import ran_user_code, result_of, resume_note, reuse_report
     from jobrunner.cli.display import print_result, reading_hint
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
@@ -370,6 +371,9 @@ def _conclude(
     from jobrunner.spec.file_counts import closing_lines
     from jobrunner.spec.params import unread_warnings
 
+    kept = end.kept if end else None
+    for line in reuse_report(status):
+        print(f"resume: {line}", file=sys.stderr)
     if as_json:
         print_outcome(to_json(job_view(status)))
     try:
@@ -380,6 +384,8 @@ def _conclude(
         if status.error and ran_user_code(status, status.error.attempt or ""):
             options = ClusterOptions(directory=kept) if kept else where or ClusterOptions()
             error.add_note(f"to replay it locally: jobrunner replay {status.error.attempt}{options.arguments()}")
+        if end is None or end.is_resumable:
+            error.add_note(resume_note(status.command))
         if kept:
             error.add_note(f"the logs of masters and workers are kept in {kept}")
         raise

@@ -51,8 +51,9 @@ def drain(
 ) -> None:
     """Stop assigning new tasks to a worker.
 
-    Once the worker is idle and no job needs its map output, you can stop it without causing any task to rerun. It stays
-    drained, even across restarts, until you run `workers resume`.
+    Other workers copy the map output that jobs still need, unless it is in a checkpoint. Once the worker is drained,
+    you can stop it without causing any task to rerun. It stays drained, even across restarts, until you run
+    `workers resume`.
 
     \b
     Example:

@@ -130,6 +130,7 @@ def serve_worker_of(
     fork_server: "ForkServerHandle",
     *,
     handle_sigint: bool,
+    finished: tuple[str, ...] = (),
 ) -> int:
     """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
@@ -169,6 +170,7 @@ def serve_worker_of(
         advertised_host=address.advertised_host,
         advertised_port=address.advertised_port,
         ignore_interrupt=not handle_sigint,
+        finished=finished,
     )
     status = run_worker_process(config, fork_server, load_worker_web)
     if status and _reopen_deleted_log(directory, worker_directory / IDENTITY_FILE):

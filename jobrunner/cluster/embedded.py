@@ -37,13 +37,16 @@ from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.run_directory import (
     PREFIX,
     delete_killed_run,
+    finished_directories,
     hold,
     killed_runs,
     mark_temporary,
+    save_finished,
 )
 from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.ids import JobId
-from jobrunner.spec.settings import Settings
+from jobrunner.resume.retention import cache_store, expire
+from jobrunner.spec.settings import ResumeSection, Settings
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir
@@ -63,17 +66,21 @@ _FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat
 class EmbeddedCluster(JobCluster):
     """A running cluster whose processes were forked from this one."""
 
+    keeps_finished_work = True
+
     def __init__(self, directory: "ClusterDir", supervisor: socket.socket, pids: tuple[int, int], held: int) -> None:
         """Take ownership of `held`, the descriptor from `run_directory.hold`, which `stop` closes."""
         super().__init__(directory)
         self._supervisor = supervisor
         self._pids = pids
         self._held = held
+        self._limits: ResumeSection | None = None  # Set once there is a job.
 
     def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
         super().begin_job(job, output, is_unique=is_unique)
-        threading.Thread(target=_delete_killed_runs, name="killed-runs", daemon=True).start()
+        self._limits = self.settings.resume
+        threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
 
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         def listen() -> None:
@@ -102,9 +109,18 @@ class EmbeddedCluster(JobCluster):
         self._stopped = True
         with _uninterrupted():
             _end_supervisor(self._supervisor, self._pids)
+            self._settle_finished_work()
             if not self._kept:
                 shutil.rmtree(self.directory, ignore_errors=True)
             os.close(self._held)
+
+    def _settle_finished_work(self) -> None:
+        if self._committed:
+            with contextlib.suppress(OSError):
+                for lineage in cache_store().superseded_by(self._committed):
+                    cache_store().delete(lineage)
+        elif self._limits is not None:
+            save_finished(self.directory, self._limits)
 
 
 class EmbeddedLauncher:
@@ -148,11 +164,12 @@ class EmbeddedLauncher:
         _end_supervisor(self._supervisor, self._pids)
 
 
-def _delete_killed_runs() -> None:
-    """Delete killed runs' directories while the job runs. If this run exits first, the next one continues."""
+def _delete_killed_runs(limits: ResumeSection) -> None:
+    """Delete killed runs and expired work while the job runs. If this run exits first, the next one continues."""
     for path in killed_runs():
         if delete_killed_run(path, keep_record=True):
             logger.info("deleted %s, left by a killed run", path)
+    expire(cache_store().url, limits)
 
 
 def prefork_embedded(*, may_fork: bool = True) -> EmbeddedLauncher:
@@ -241,6 +258,7 @@ class _Supervisor:
         self._children: list[_Child] = []
         self._fork_server: ForkServerHandle | None = fork_server
         self._path = Path()
+        self._finished: tuple[str, ...] = ()
         self._wake, self._waker = socket.socketpair()
 
     def run(self) -> int:
@@ -268,6 +286,7 @@ class _Supervisor:
         hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
         directory = ClusterDir.read(path)
         directory.settings()  # Parsed once for all children.
+        self._finished = finished_directories(path) if directory.settings().resume.bytes_max else ()
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._master, directory, daemon.id)))
         for daemon in directory.file.workers:
@@ -314,9 +333,8 @@ class _Supervisor:
             fork_server = start_fork_server(one_job=True)
         ready = fork_server
         address = BindAddress(*directory.file.workers[number].bound)
-        return run_logged(
-            lambda: serve_worker_of(directory, number, directory.settings(), address, ready, handle_sigint=False)
-        )
+        serve = partial(serve_worker_of, handle_sigint=False, finished=self._finished)
+        return run_logged(lambda: serve(directory, number, directory.settings(), address, ready))
 
     def _supervise(self) -> None:
         """Restart dead processes until the command closes its socket or dies."""

@@ -16,9 +16,12 @@ if TYPE_CHECKING:
 class JobCluster(ABC):
     """A running job cluster. Leaving the `with` block stops it and deletes its files, unless `keep` was called."""
 
+    keeps_finished_work = False  # True if the work of its workers outlives it.
+
     def __init__(self, cluster: "ClusterDir") -> None:
         self._cluster = cluster
         self._kept = False
+        self._committed = ""
         self._stopped = False
 
     @abstractmethod
@@ -69,6 +72,10 @@ class JobCluster(ABC):
 
         This happens if all workers are in a crash loop or the directory was deleted.
         """
+
+    def job_committed(self, lineage: str) -> None:
+        """Note that the finished work of this lineage, and of earlier ones with the same output, is obsolete."""
+        self._committed = lineage
 
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""

@@ -3,6 +3,9 @@
 Every process of a run holds a lock on the directory for its lifetime. The `temporary` file marks the directory as
 disposable once the lock is free. A failed run deletes that file to keep its directory.
 
+The run keeps its finished work in the user's cache. If that is on another file system, map output would have to be
+copied there, so it stays in this directory and moves only if the job does not commit.
+
 The file also records the run's job and output. The job's only masters lived in this directory, so a free lock proves
 that the job is dead and its staged files can be deleted.
 """
@@ -24,6 +27,8 @@ from jobrunner.files import write_atomically
 from jobrunner.host import same_pid_space, this_host
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import HostInfo
+from jobrunner.resume.retention import FINISHED, cache_store, create_cache, move_to_cache, prune
+from jobrunner.spec.settings import ResumeSection
 from jobrunner.storage.urls import is_local
 from jobrunner.system import process_alive
 
@@ -84,6 +89,38 @@ def mark_kept(path: Path) -> None:
     (path / TEMPORARY).unlink(missing_ok=True)
 
 
+def finished_directories(path: Path) -> tuple[str, ...]:
+    """Return the `AgentConfig.finished` of a run's workers."""
+    own = str(path / FINISHED)
+    try:
+        cache = create_cache()
+    except OSError:
+        return (own,)
+    probe = os.path.join(cache, f".probe-{os.getpid()}")
+    try:
+        os.link(path / TEMPORARY, probe)
+    except OSError:
+        return own, cache
+    os.unlink(probe)
+    return (cache,)
+
+
+def save_finished(path: Path, limits: ResumeSection) -> None:
+    """Move the finished work of a run that has ended to the user's cache, and apply the cache's limits."""
+    move_to_cache(str(path / FINISHED), limits)
+    for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # Their links would hide the work's size.
+        _delete(leftover)
+    prune(cache_store().url, limits)
+
+
+def save_killed_runs(limits: ResumeSection) -> None:
+    """Apply `save_finished` to each killed run."""
+    for path in killed_runs():
+        with _locked_if_killed(path) as is_killed:
+            if is_killed:
+                save_finished(path, limits)
+
+
 def killed_runs() -> list[Path]:
     """Return the directories of this user's killed runs."""
     killed = []
@@ -115,6 +152,7 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
     """
     with _locked_if_killed(path) as is_killed, contextlib.suppress(FileNotFoundError):
         if is_killed:
+            move_to_cache(str(path / FINISHED), ResumeSection())
             for entry in path.iterdir():
                 if entry.name != TEMPORARY:  # Deleted last, so that the next run can finish an interrupted cleanup.
                     _delete(entry)

@@ -20,7 +20,7 @@ from jobrunner.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId
-from jobrunner.spec.params import MISSING, TaskParams
+from jobrunner.spec.params import MISSING, TASK_NUMBER, TaskParams, asked
 
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
@@ -153,6 +153,7 @@ class Task:
 
     @property
     def partition(self) -> int:
+        asked.add(TASK_NUMBER)
         return self.attempt_id.partition
 
     @property

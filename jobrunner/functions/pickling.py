@@ -42,13 +42,39 @@ _KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
 _PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__getinitargs__")
 
 _shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
+_registered: list[type] = []
+_order: tuple[Sequence[int], int] = (), 0
 
 
 def register_classes(classes: Sequence[type]) -> None:
     """Register the classes of the job that this process runs."""
-    _shared[:] = dict.fromkeys([*_COMMON, *classes])
+    global _order
+    _registered[:], _order = classes, ((), -1)
+    order_classes(tuple(range(len(classes))), memo_classes(len(classes)))
+
+
+def memo_classes(count: int) -> int:
+    """Return how many of a job's `count` classes are in the memo."""
+    return min(count, _MEMO_CLASSES_MAX)
+
+
+def order_classes(order: Sequence[int], memo_size: int) -> None:
+    """Number the classes and size the memo as in the run that a job resumes, so that the rows of both can be mixed.
+
+    `order` has the index of each class among the registered ones, or -1 for one that the job no longer has.
+    """
+    global _order
+    if _order == (order, memo_size):
+        return
+    _order = order, memo_size
+    _shared[:] = [*_COMMON, *(_registered[at] if at >= 0 else type("RemovedClass", (_Removed,), {}) for at in order)]
     for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _own_reducers, layouts):
         cached.cache_clear()
+
+
+class _Removed:
+    def __new__(cls, *arguments: Any) -> Any:
+        raise BadValue("reused map output has an instance of a class that no longer exists; run without --resume")
 
 
 def _shared_object(index: int) -> Any:
@@ -109,7 +135,7 @@ def layouts() -> dict[Any, Layout]:
 
 @cache
 def _record_layouts() -> dict[type, Layout | None]:
-    return {kind: _record_layout(kind) for kind in _shared[len(_COMMON) :][:_MEMO_CLASSES_MAX]}
+    return {kind: _record_layout(kind) for kind in _shared[len(_COMMON) :][: _order[1]]}
 
 
 def _record_layout(kind: Any) -> Layout | None:

@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,17 @@ from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, manifest_entry, output_format
 from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
-from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, StageSpec, SubmitJob, check_graph, is_linear
+from jobrunner.protocol.client import (
+    Edge,
+    EdgeKind,
+    HostRules,
+    Keeping,
+    LargeBlob,
+    StageSpec,
+    SubmitJob,
+    check_graph,
+    is_linear,
+)
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
 from jobrunner.spec.job import JobSpec
@@ -204,12 +214,14 @@ def build_job(
     brings_files: bool = False,
     seeds: tuple[int, ...] = (),
     spools: "Spools | None" = None,
+    revise: Callable[[JobPlan], JobPlan] = lambda plan: plan,
 ) -> BuiltJob:
     """Build the plan, the blobs and the command that submits the job.
 
     `code` is the compressed code bundle. `cuts` are the encoded boundary keys for range partitioning, or None for hash
     partitioning. `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
     `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
+    `revise` may change the plan before it is encoded.
 
     Raise SpecError if the job exceeds a limit on its size or on its tasks.
     """
@@ -224,7 +236,7 @@ def build_job(
         uncut=uncut,
         brings_files=brings_files,
     )
-    plan = msgspec.structs.replace(_with_blobs(plan, spools), seeds=seeds)
+    plan = revise(msgspec.structs.replace(_with_blobs(plan, spools), seeds=seeds))
     plan_blob = encode_plan(plan)
     foldable = _foldable_reducers(spec, plan)
     submit = SubmitJob(
@@ -247,8 +259,33 @@ def build_job(
         lock_service=settings.output.external_lock,
         hosts=_host_rules(plan, settings),
         large=_large_blobs(plan_blob, code, spools, settings.limits) or msgspec.UNSET,
+        keeps=_keeps(plan),
     )
     return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit, spools)
+
+
+def _keeps(plan: JobPlan) -> Keeping | msgspec.UnsetType:
+    if plan.resume is not None and plan.resume.checkpoint:
+        return Keeping.CHECKPOINT
+    return Keeping.WORKERS if plan.resume is not None and plan.resume.bytes_max else msgspec.UNSET
+
+
+def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
+    """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
+    stages, parts, first_split = dict[str, StagePlan](), Counter[str](), 0
+    for stage in plan.stages:
+        tasks = stages[stage.one_to_one[0]].tasks if stage.one_to_one else stage.tasks
+        tasks = len(splits[stage.name]) if stage.reads_splits else tasks
+        first_part = parts[stage.output] if stage.final and not stage.is_side else 0
+        stages[stage.name] = msgspec.structs.replace(
+            stage, tasks=tasks, first_split=first_split * stage.reads_splits,
+            first_partition=parts.total() * stage.final, first_part=first_part,
+        )  # fmt: skip
+        first_split += tasks * stage.reads_splits
+        parts[stage.output] += tasks * stage.final
+    packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
+    paths = group_inputs(files, packed)
+    return msgspec.structs.replace(plan, inputs=files, splits=packed, stages=list(stages.values()), input_paths=paths)
 
 
 def _foldable_reducers(spec: JobSpec, plan: JobPlan) -> int:

@@ -20,7 +20,7 @@ import msgspec
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
-from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
 from jobrunner.spec.plan_values import (
     CommitPlan,
@@ -131,9 +131,51 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     is_side: bool = False
 
     @property
+    def one_to_one(self) -> list[StageName]:
+        """The parents of which each task reads one task."""
+        return [edge.source for edge in self.inputs if edge.kind is EdgeKind.ONE_TO_ONE]
+
+    @property
     def spec(self) -> StageSpec:
         """The fields that masters need."""
         return StageSpec(*msgspec.structs.astuple(self)[: len(StageSpec.__struct_fields__)])
+
+
+class Fingerprint(PlanValue, frozen=True):
+    """The code and settings that determine a stage's output. A stage that reads splits has one for each input."""
+
+    stage: str
+    source: int
+    parts: dict[str, str]  # Hashes, by the name that messages use.
+    variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
+    uses_position: bool = False  # Its output may depend on a task's number.
+
+
+class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
+    """Where a run keeps its finished work, and which work it reuses. See the package `resume`."""
+
+    lineage: str
+    run: str
+    bytes_max: int  # Of the local store. 0: keep nothing there.
+    checkpoint: str = ""  # A canonical URL.
+    slots: int = 0  # The slot count that the plan is sized for, or 0 if it does not depend on that.
+    fingerprints: tuple[Fingerprint, ...] = ()
+    classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
+    class_order: tuple[int, ...] = ()  # This field and the next are the arguments of `order_classes`.
+    memo_classes: int = 0
+    journals: tuple[tuple[str, str], ...] = ()  # Pairs of a store's URL and a file in the lineage's directory.
+    # By stage and partition: an index into `journals`, and the offset and length of the task's record.
+    reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
+    environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Of those tasks, by id.
+
+    def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
+        """Return the location of the record that an attempt may reuse."""
+        return self.reusable[attempt.stage][attempt.partition] if attempt.stage in self.reusable else None
+
+    @property
+    def variables(self) -> tuple[str, ...]:
+        """The environment variables that any stage may read."""
+        return tuple(dict.fromkeys(name for one in self.fingerprints for name in one.variables))
 
 
 class JobPlan(CommitPlan, frozen=True):
@@ -155,6 +197,7 @@ class JobPlan(CommitPlan, frozen=True):
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
+    resume: ResumePlan | None = None  # None: the job keeps no finished work.
 
     @property
     def input(self) -> InputPlan:
@@ -200,6 +243,12 @@ class JobPlan(CommitPlan, frozen=True):
     def output_partition(self, attempt: AttemptId) -> int:
         """Return the job-wide partition number that the committer uses for an attempt of a final stage."""
         return self.stage(attempt.stage).first_partition + attempt.partition
+
+    def part_number(self, attempt: AttemptId, output: str) -> int:
+        """Return the number in the names of the parts that an attempt writes to an output."""
+        if output in self.named_outputs:  # Tasks of all final stages write those.
+            return self.output_partition(attempt)
+        return self.stage(attempt.stage).first_part + attempt.partition
 
 
 _decoder = msgspec.msgpack.Decoder(JobPlan)

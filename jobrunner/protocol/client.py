@@ -172,6 +172,13 @@ class HostRules(Value, frozen=True):
 _DEFAULT_RULES = HostRules()
 
 
+class Keeping(StrEnum):
+    """Where a job keeps the output of finished tasks, so that another attempt can copy it."""
+
+    WORKERS = "workers"
+    CHECKPOINT = "checkpoint"  # Also on shared storage, before a task is reported as finished.
+
+
 class SubmitJob(
     Message,
     frozen=True,
@@ -209,6 +216,7 @@ class SubmitJob(
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
     large: tuple[LargeBlob, ...] | msgspec.UnsetType = msgspec.UNSET  # Unset if there are none. From log level 4.
+    keeps: Keeping | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 4, and if the job keeps nothing.
 
     @property
     def large_blobs(self) -> tuple[LargeBlob, ...]:

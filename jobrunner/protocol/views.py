@@ -34,6 +34,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.values import JobSkew, Message, Priority, ResourceRequest, ShownPartition, TaskKind, Value
 from jobrunner.protocol.worker import Winner
+from jobrunner.spec.reuse_counters import reused_counter
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
 DEPRECATED = msgspec.Meta(extra_json_schema={"deprecated": True})  # Marks the old name of a field.
@@ -61,7 +62,8 @@ class StageView(View, frozen=True):
     task finished first), and each end cause. `run_s` is null until an attempt has succeeded.
 
     `edges` lists the stages that this one reads, and `output` names the output that it writes. Both are empty in job
-    lists, and for a linear job, where each stage reads the previous one.
+    lists, and for a linear job, where each stage reads the previous one. `reused` counts the finished tasks whose
+    output comes from an earlier run.
     """
 
     name: str
@@ -73,6 +75,7 @@ class StageView(View, frozen=True):
     run_s: QuartilesView | None
     edges: tuple[Edge, ...] = ()
     output: str | None = None
+    reused: int = 0
 
 
 class PhaseView(View, frozen=True):
@@ -184,7 +187,7 @@ def job_view(status: JobStatus) -> JobView:
         warnings=status.not_promised,
         submitted_at=rfc3339(status.submitted_ms),
         finished_at=_time(status.finished_ms),
-        stages=[_stage_view(stage) for stage in status.stages],
+        stages=[_stage_view(stage, status.counters) for stage in status.stages],
         skew=None if status.skew is None else _skew_view(status.skew),
         counters=without_phases(status.counters),
         phases={
@@ -223,12 +226,13 @@ def _time(unix_ms: int | None) -> str | None:
     return None if unix_ms is None else rfc3339(unix_ms)
 
 
-def _stage_view(stage: StageStatus) -> StageView:
+def _stage_view(stage: StageStatus, counters: dict[str, int]) -> StageView:
     attempts = {**dict.fromkeys(_ATTEMPT_KEYS, 0), **stage.attempts}
     run_s, output = _quartiles(stage.run_times), stage.output or None
     return StageView(
-        stage.name, stage.kind, stage.tasks, stage.done, stage.running, attempts, run_s, stage.edges, output
-    )
+        stage.name, stage.kind, stage.tasks, stage.done, stage.running, attempts, run_s, stage.edges, output,
+        reused=counters.get(reused_counter(stage.name), 0),
+    )  # fmt: skip
 
 
 def _quartiles(run_times: Sequence[int]) -> QuartilesView | None:

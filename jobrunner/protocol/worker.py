@@ -302,6 +302,13 @@ def combine_digests(digests: Sequence[int]) -> int:
     return combined
 
 
+class EarlierAttempt(Value, frozen=True, array_like=True):
+    """The attempt that has already finished a task whose output must move. `address` is "" if its worker is lost."""
+
+    token: Token
+    address: str
+
+
 class Start(Value, tag=True, frozen=True, omit_defaults=True):
     """Run an attempt. `plan` is the hash of the blob with the JobPlan."""
 
@@ -318,6 +325,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     check: int | None = None  # The paths to check first. None: the masters are too old to understand denials.
     edges: tuple[EdgeInput, ...] = ()  # Replaces `reads`, `version` and `share` in a job that is not linear.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
+    earlier: EarlierAttempt | None = None  # Copy its output if possible, instead of running the task again.
 
     @property
     def schema_bytes(self) -> int:
@@ -336,10 +344,11 @@ class Stop(Value, tag=True, frozen=True):
     cause: EndCause
 
 
-class Forget(Value, tag=True, frozen=True):
+class Forget(Value, tag=True, frozen=True, omit_defaults=True):
     """Stop all processes of a job and delete its data, which is no longer needed."""
 
     job: JobId
+    is_resumable: bool = False  # The job did not commit, so its finished work stays.
 
 
 Instruction = Start | Stop | Forget

@@ -152,6 +152,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
     outputs: tuple[Outputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
+    finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
 
 
 class CallsGranted(IpcMessage, frozen=True):

@@ -7,6 +7,7 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.util import find_spec
 
 import msgspec
@@ -19,6 +20,7 @@ from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
+from jobrunner.runtime.finished_work import environment_of, run_or_reuse
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.loading.importing import import_warnings, importing, serve_modules
 from jobrunner.runtime.loading.process_reuse import may_leave_state
@@ -48,6 +50,17 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapDone | OutputDone:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
+        if self.plan.resume is None or storage is not FILES:
+            return self._compute(run, progress, on_fetched, storage)
+        return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, on_fetched))
+
+    def _compute(
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        on_fetched: Callable[[], None],
+        storage: TaskStorage,
+    ) -> MapDone | OutputDone:
         if run.start.kind is TaskKind.MERGE:
             return run_merge(run, self.plan, self.step, progress, on_fetched)
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
@@ -100,13 +113,16 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         from jobrunner.runtime.loading.side_files import enter_files
 
         enter_files(bundle.files, code_file)
-    preload([plan.output.url, *(file.url for file in plan.inputs if file.split is None)])
+    checkpoints = [plan.resume.checkpoint] if plan.resume else []
+    preload([plan.output.url, *checkpoints, *(file.url for file in plan.inputs if file.split is None)])
     len(plan.splits)  # Decode the splits once, before slots are forked.
     files, directory = system.open_files(), os.getcwd() if bundle.files else ""
     with importing():
         steps = bundle.load()
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
+    if plan.resume is not None:
+        environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
     stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
     code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
     plan = code.plan_with_formats()

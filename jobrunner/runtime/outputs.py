@@ -298,9 +298,8 @@ class FinalOutputs:
 
     def _create(self, name: str, directory: str, extension: str) -> OutputWriter:
         """Create a part. In a job with several outputs, it is in its output's subdirectory."""
-        attempt, plan = self._start.attempt, self._plan
-        is_named = name in plan.named_outputs  # Tasks of all final stages write those.
-        number = plan.output_partition(attempt) if is_named else self._stage.first_part + attempt.partition
+        plan = self._plan
+        number = plan.part_number(self._start.attempt, name)
         return self._files.create(
             f"{name + '/' if plan.outputs else ''}{directory}{part_name(number, extension)}", name
         )

@@ -22,6 +22,7 @@ from typing import Any
 from jobrunner.ids import TaskId
 
 _NUMPY = "numpy.random"
+_SEEDED = 0x80000000  # The first word of a Mersenne Twister after seeding. The first draw overwrites it.
 _task: TaskId | None = None  # The most recently seeded task.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
@@ -47,6 +48,13 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
         sys.meta_path.insert(0, _finder)
     for generator, state in _generators.values():
         _reseed(generator, state)
+
+
+def drawn_generators() -> tuple[bool, bool, bool]:
+    """Return whether the task may have drawn from `random`, from `numpy.random`, and from the job's own RNGs."""
+    numpy_random: Any = sys.modules.get(_NUMPY)
+    of_numpy = numpy_random and numpy_random.get_state(legacy=False)["state"].get("key", [0])[0] != _SEEDED
+    return random.getstate()[1][0] != _SEEDED, bool(of_numpy), bool(_generators)
 
 
 def advance_generators(values: Iterable[Any]) -> None:

@@ -1,10 +1,12 @@
 """In-process replay of an attempt for debugging. The job's output is never modified.
 
-A map rereads its split, which must be unchanged. A reduce first reruns all maps of its step, and any earlier steps that
-they depend on. `run_inline` uses the same mechanism to run a whole job.
+A map rereads its split, which must be unchanged. A reduce first needs all maps of its step, and any earlier steps that
+they depend on: it reuses their finished work if the plan names it, and otherwise reruns them.
+`run_inline` uses the same mechanism to run a whole job.
 """
 
 from collections.abc import Callable, Mapping
+from itertools import count
 from pathlib import Path
 
 import msgspec
@@ -16,6 +18,7 @@ from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
 from jobrunner.protocol.values import Share
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.rpc.tls import Certificates
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan
@@ -42,6 +45,8 @@ class Replay(msgspec.Struct):
     code_file: str
     home: Path
     log: Callable[[str], None]
+    cluster_token: str = ""  # This field and the next give access to the finished work on workers.
+    certificates: Certificates | None = None
 
     def run(self, attempt: AttemptId, plan: JobPlan, stage: StageSpec) -> MapDone | OutputDone:
         """Run the attempt. `plan` and `stage` come from `plan_of`.
@@ -55,7 +60,9 @@ class Replay(msgspec.Struct):
         code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps)
         if stage.final:
             committer_for(plan).set_up()
-        return LocalAttempts(code, self.home, log=self.log).run(attempt)
+        attempts = LocalAttempts(code, self.home, log=self.log)
+        attempts.cluster_token, attempts.certificates = self.cluster_token, self.certificates
+        return attempts.run(attempt)
 
 
 class LocalAttempts:
@@ -65,6 +72,10 @@ class LocalAttempts:
         self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, log: Callable[[str], None] = lambda text: None
     ) -> None:
         self.plan_file, self.home, self.log, self._storage = code.plan_file, home, log, storage
+        self.finished: tuple[str, ...] = ()  # This attribute and the next two are as in ExecuteAttempt.
+        self.cluster_token = ""
+        self.certificates: Certificates | None = None
+        self._resume, self._tokens = code.plan.resume, count(1)
         self._specs = {spec.name: spec for spec in code.plan.stages}
         self._code = code.by_stage()
         self._done: dict[AttemptId, MapDone] = {}
@@ -75,7 +86,7 @@ class LocalAttempts:
         spec = self._specs[attempt.stage]
         edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.inputs)
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
-        others, token = dict(schemas or {}), Token(len(self._done) + 1)
+        others, token = dict(schemas or {}), Token(next(self._tokens))
         schema = others.pop(spec.output, "")
         start = Start(attempt, token, spec.kind, blob_hash(b""), schema=schema, edges=edges, schemas=others)
         run = ipc.ExecuteAttempt(
@@ -84,8 +95,10 @@ class LocalAttempts:
             directory=str(self.home),
             scratch=str(self.home / "scratch"),
             directory_id=_HERE,
-            cluster_token="",
+            cluster_token=self.cluster_token,
+            certificates=self.certificates,
             outputs=outputs,
+            finished=self.finished,
         )
         done = self._code[spec.name].run_attempt(run, lambda: None, lambda: None, self._storage)
         if isinstance(done, MapDone):
@@ -105,7 +118,8 @@ class LocalAttempts:
         for partition in range(edge.share.first, edge.share.last) if edge.share else range(source.tasks):
             attempt = AttemptId(reader.job, source.name, partition, 0)
             if attempt not in self._done:
-                self.log(f"{reader}: running upstream task {source.name} {partition + 1} of {source.tasks}")
+                verb = "reusing" if self._resume and self._resume.record_of(attempt) else "running"
+                self.log(f"{reader}: {verb} upstream task {source.name} {partition + 1} of {source.tasks}")
                 self.run(attempt)
             done[partition] = self._done[attempt]
         return ipc.Outputs(data=msgspec.msgpack.encode(_map_outputs(done, source.tasks)))

@@ -6,9 +6,11 @@ An unused parameter is only a warning, because a function may read it for some i
 """
 
 import json
+import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import date, time
+from functools import cache
 from typing import Any
 
 from jobrunner.errors import SpecError
@@ -22,11 +24,27 @@ _NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
 _LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
 _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 
+# The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
+# of them, because a process that is reused can remember a value from an earlier task.
+asked: set[str] = set()
+ALL, TASK_NUMBER = "*", "#"  # Entries of `asked` that are not valid names.
+_ASKED_MAX = 2_000
+
+
+def _on_fork() -> None:
+    asked.add(ALL)  # The child's reads are invisible.
+
+
+@cache
+def _watch_forks() -> None:
+    os.register_at_fork(before=_on_fork)
+
 
 class TaskParams:
     """One task's view of the parameters, which tracks reads."""
 
     def __init__(self, texts: dict[str, str]) -> None:
+        _watch_forks()
         self._texts = texts
         self._read: set[str] = set()
         self._unset: set[str] = set()
@@ -34,6 +52,8 @@ class TaskParams:
 
     def read(self, name: str, default: Any = MISSING) -> Any:
         """Return a parameter, converted to the type of `default`. Raises SpecError."""
+        if name not in asked:
+            asked.add(name if isinstance(name, str) and len(asked) < _ASKED_MAX else ALL)
         if name not in self._texts:
             if default is MISSING:
                 known = ", ".join(sorted(self._texts)) or "none"
@@ -55,6 +75,7 @@ class TaskParams:
 
     def read_all(self) -> dict[str, str]:
         """Return all parameters as strings, and mark them as read."""
+        asked.add(ALL)
         self._read.update(self._texts)
         return self._texts
 
@@ -63,6 +84,11 @@ class TaskParams:
         names = [name for name in self._texts if _NAME.fullmatch(name)][:_SET_MAX]
         unset = sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name))
         return {_SET + name: int(name in self._read) for name in names} | {_UNSET + name: 1 for name in unset}
+
+
+def with_current_parameters(counters: Mapping[str, int], texts: Mapping[str, str]) -> dict[str, int]:
+    """Return the counters of a task from an earlier run, without those of parameters that are no longer set."""
+    return {name: n for name, n in counters.items() if not name.startswith(_SET) or name.removeprefix(_SET) in texts}
 
 
 def unread_warnings(counters: Mapping[str, int]) -> Iterator[str]:

@@ -283,6 +283,21 @@ class OutputSection(Section, frozen=True):
     ] = ""
 
 
+class ResumeSection(Section, frozen=True):
+    bytes_max: Annotated[
+        int,
+        about(
+            "finished work kept for --resume on each worker, or in the user's cache; the oldest is deleted first; 0: "
+            "keep none, except in a checkpoint",
+            unit="bytes",
+            ge=0,
+        ),
+    ] = 53_687_091_200
+    expiry_ms: Annotated[int, about("how long such work is kept after its last task finished", unit="ms", ge=1)] = (
+        604_800_000
+    )
+
+
 class StorageSection(Section, frozen=True):
     config_dir: Annotated[
         str,
@@ -495,6 +510,7 @@ class Settings(Section, frozen=True):
     input: InputSection = InputSection()
     output: OutputSection = OutputSection()
     storage: StorageSection = StorageSection()
+    resume: ResumeSection = ResumeSection()
     worker: WorkerSection = WorkerSection()
     sharing: SharingSection = SharingSection()
     locks: LocksSection = LocksSection()

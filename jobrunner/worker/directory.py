@@ -5,6 +5,7 @@
     worker-N/responses/<job>/...     large MapOutputs and Winners, as files that slots read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
+    worker-N/finished/...            finished work of running and failed jobs; see the package `resume`
     worker-N/trash/                  pending deletion
 
 Only one agent can use a directory: it holds a lock on directory.json until it exits.
@@ -18,8 +19,9 @@ import logging
 import os
 import re
 import socket
+import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -33,9 +35,11 @@ from jobrunner.own_directory import check_own_directory
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
+from jobrunner.resume.retention import is_disk_short, prune
+from jobrunner.resume.stores import DirectoryStore
 from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
 from jobrunner.shuffle.files.blocks import block_path
-from jobrunner.spec.settings import Settings
+from jobrunner.spec.settings import ResumeSection, Settings
 from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"
@@ -250,11 +254,13 @@ class AgentConfig(msgspec.Struct, frozen=True):
     advertised_port: int = 0  # Defaults to the bound port.
     listening: socket.socket | None = None
     ignore_interrupt: bool = False  # The parent process handles Ctrl-C and stops this worker.
+    # Where to keep finished work, instead of worker-N/finished/. The first is on the file system of `directory`.
+    finished: tuple[str, ...] = ()
 
 
 # --- janitor ---------------------------------------------------------------------------------------------------------
-# Reclaims disk space in the background by deleting the files of finished jobs, and then old logs. This needs no free
-# space, and failed deletions are retried.
+# Reclaims disk space in the background by deleting the files of finished jobs, then finished work, and then old logs.
+# This needs no free space, and failed deletions are retried.
 
 logger = logging.getLogger(__name__)
 
@@ -265,7 +271,12 @@ _STUCK_MAX = 1_000  # Maximum number of paths to retry. The rest are deleted whe
 class Janitor:
     """The background cleanup task. `running` returns the jobs whose logs must be kept."""
 
-    def __init__(self, cluster_dir: str, *, jobs_max: int, running: Callable[[], set[JobId]]) -> None:
+    def __init__(
+        self, cluster_dir: str, *, jobs_max: int, running: Callable[[], set[JobId]], finished: Sequence[str] = (),
+        limits: ResumeSection = ResumeSection(),
+    ) -> None:  # fmt: skip
+        self._finished, self._limits = finished, limits
+        self._prune_at = time.monotonic() + _PERIOD_S
         self._cluster_dir = cluster_dir
         self._jobs_max = jobs_max
         self._running = running
@@ -277,6 +288,15 @@ class Janitor:
         self._paths += paths
         self._due.set()
 
+    def job_ended(self, lineage: str, *, is_resumable: bool) -> None:
+        """Schedule the deletion of the finished work that a committed job makes obsolete, or else apply the limits."""
+        if is_resumable:
+            self._prune_at = 0.0
+            return
+        for root in self._finished:
+            with contextlib.suppress(OSError):
+                self.delete(os.path.join(root, name) for name in DirectoryStore(root).superseded_by(lineage))
+
     async def run(self) -> None:
         stuck: list[str] = []
         while True:
@@ -285,6 +305,8 @@ class Janitor:
                     await self._due.wait()
             self._due.clear()
             paths, self._paths = self._paths, []
+            prunes = time.monotonic() >= self._prune_at
+            self._prune_at = time.monotonic() + _PERIOD_S if prunes else self._prune_at
             left = await asyncio.to_thread(_remove_all, [*paths, *stuck])
             for path in set(left).difference(stuck):
                 logger.warning("cannot delete %s; retrying every %g s", path, _PERIOD_S)
@@ -292,7 +314,13 @@ class Janitor:
             with contextlib.suppress(OSError):
                 # Do not prune logs for space while pending deletions will free some.
                 running = None if self._paths else self._running()
-                await asyncio.to_thread(prune_logs, self._cluster_dir, self._jobs_max, running)
+                await asyncio.to_thread(self._prune, running, finished_work=prunes)
+
+    def _prune(self, running: set[JobId] | None, *, finished_work: bool) -> None:
+        for root in self._finished:
+            if finished_work or (os.path.isdir(root) and is_disk_short(root)):
+                prune(root, self._limits)
+        prune_logs(self._cluster_dir, self._jobs_max, running)
 
 
 def _remove_all(paths: list[str]) -> list[str]:

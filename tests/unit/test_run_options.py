@@ -40,6 +40,8 @@ EXAMPLE = {
     "params": {"pattern": "a=b", "empty": ""},
     "if_exists": "replace",
     "job_id": UUID,
+    "resume": True,
+    "checkpoint": "s3://bucket/kept",
     "name": "nightly",
     "queue": "etl",
     "priority": "low",

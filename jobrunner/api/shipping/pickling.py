@@ -40,13 +40,15 @@ _FILES_SHARE = 16  # Side files take at most 1/16 of the bundle's limit. Those t
 _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
-def pack_job(job: JobDefinition, spools: Spools | None = None, *, bytes_max: int = 1 << 30) -> bytes:
+def pack_job(
+    job: JobDefinition, spools: Spools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
+) -> bytes:
     """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
 
     The job's global random generators are advanced afterwards, so that its next run gets different numbers.
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
-    snapshot = snapshot_of(job)
+    snapshot = snapshot or snapshot_of(job)
     packed = pack_snapshot(job, snapshot, spools or Spools(sys.maxsize), bytes_max=bytes_max)
     advance_generators(snapshot.values())
     return packed

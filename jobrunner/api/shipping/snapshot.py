@@ -53,7 +53,7 @@ from jobrunner.runtime.loading.process_settings import read_settings, read_varia
 from jobrunner.runtime.loading.restore import Place
 from jobrunner.runtime.random_numbers import global_generator, global_generator_name
 
-_READS_ANY_ATTRIBUTE = frozenset({"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"})
+READS_ANY_ATTRIBUTE = frozenset({"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"})
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
 _READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # pandas and DuckDB resolve globals in query strings.
 _NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
@@ -64,7 +64,9 @@ _CHUNK_BYTES = 1 << 20
 logger = logging.getLogger(__name__)
 
 
-class _Value(msgspec.Struct, eq=False):
+class ReachedValue(msgspec.Struct, eq=False):
+    """A global or class attribute that the functions can reach."""
+
     value: Any
     places: list[Place] = msgspec.field(default_factory=list)
     fingerprint: bytes = b""
@@ -72,10 +74,11 @@ class _Value(msgspec.Struct, eq=False):
     problem: str = ""
     is_too_large: bool = False
     handle: type | None = None
-    linked: "_Value | None" = None  # Union-find parent among values that share an object.
+    code: list[Any] = []  # The functions, classes and modules in it.
+    linked: "ReachedValue | None" = None  # Union-find parent among values that share an object.
 
     @property
-    def group(self) -> "_Value":
+    def group(self) -> "ReachedValue":
         one = self
         while one.linked is not None:
             one = one.linked
@@ -93,15 +96,15 @@ class JobSnapshot(Fingerprinter):
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
         self.used: set[str] = set()  # Modules reachable from the steps, which may exclude `home`.
-        self.steps, self._home = steps, home
-        self._reading: _Value | None = None
-        self._holders: dict[int, tuple[Any, _Value]] = {}  # Instance id -> first value that contains it.
+        self.steps, self.home = steps, home
+        self._reading: ReachedValue | None = None
+        self._holders: dict[int, tuple[Any, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
         self._annotations: list[Any] = []  # Pickled with their functions, but not compared.
         self._own: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
-        self._values: dict[int, _Value] = {}
-        self._unread: list[_Value] = []
+        self._values: dict[int, ReachedValue] = {}
+        self._unread: list[ReachedValue] = []
         self.classes: list[type] = []
         self._shapes: list[bytes] = []
         self._functions: dict[int, FunctionType] = {}
@@ -124,6 +127,8 @@ class JobSnapshot(Fingerprinter):
 
     def visit(self, value: Any) -> None:
         kind = type(value)
+        if self._reading and issubclass(kind, type | ModuleType | FunctionType):
+            self._reading.code.append(value)
         if issubclass(kind, type):
             self._add_class(value)
             return
@@ -147,7 +152,7 @@ class JobSnapshot(Fingerprinter):
     def _read_all(self) -> None:
         while True:
             for name, module in list(self._module_values.items()):
-                is_dynamic = not _READS_ANY_ATTRIBUTE.isdisjoint(self.names)
+                is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
                 self._add_globals(name, _public(module) if is_dynamic else [*self.names, "__getattr__"])
             for base in self.classes if "__subclasses__" in self.names else ():
                 subclasses: list[type] = type.__subclasses__(base)
@@ -162,10 +167,16 @@ class JobSnapshot(Fingerprinter):
             while self._annotations:
                 self.fingerprint(self._annotations.pop())
             while self._unread:
-                one = self._reading = self._unread.pop()
-                one.fingerprint = self.fingerprint(one.value)
-                one.rank, one.handle = (self.has_own_instance, self.size), self.handle
+                self._reading = self._unread.pop()
+                self._read_value(self._reading)
             self._reading = None
+
+    def _read_value(self, one: ReachedValue) -> None:
+        one.fingerprint = self.fingerprint(one.value)
+        one.rank, one.handle = (self.has_own_instance, self.size), self.handle
+
+    def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
+        return not _READS_ANY_GLOBAL.isdisjoint(names)
 
     def _add_module(self, name: str) -> None:
         self.used.add(name)
@@ -197,7 +208,7 @@ class JobSnapshot(Fingerprinter):
         self._add_imports(codes, function.__globals__.get("__package__") or "")
         if module is not None:
             self._add_module(module.__name__)
-            is_dynamic = not _READS_ANY_GLOBAL.isdisjoint(names)
+            is_dynamic = self._reads_any_global(code, names)
             self._add_globals(module.__name__, _public(module) if is_dynamic else global_names(code))
             if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
                 texts = " ".join(const for one in codes for const in one.co_consts if isinstance(const, str))
@@ -223,7 +234,7 @@ class JobSnapshot(Fingerprinter):
     def _add_value(self, value: Any, place: Place) -> None:
         one = self._values.get(id(value))
         if one is None:
-            one = self._values[id(value)] = _Value(value)
+            one = self._values[id(value)] = ReachedValue(value)
             self._unread.append(one)
         if place not in one.places:
             one.places.append(place)
@@ -276,12 +287,12 @@ class JobSnapshot(Fingerprinter):
         )
         return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
-    def _value_record(self, one: _Value, group: int) -> restore.SavedValue:
+    def _value_record(self, one: ReachedValue, group: int) -> restore.SavedValue:
         name, is_assigned = self._describe(one), one.places[0][1] in self._assigned
         if one.problem and one.handle is not None:
             kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
             logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
-        is_of_helper = all(isinstance(owner, str) and owner not in (self._home, "__main__") for owner, _ in one.places)
+        is_of_helper = all(isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in one.places)
         may_differ = is_of_helper and not one.is_too_large
         return restore.SavedValue(name, one.places, one.fingerprint, one.problem, is_assigned, may_differ, group)
 
@@ -304,7 +315,7 @@ class JobSnapshot(Fingerprinter):
             found += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in sys.modules]
         return found[len(self._libraries) :]
 
-    def _pickle_values(self, values: list[_Value], sink: "_LimitedBuffer") -> bytes:
+    def _pickle_values(self, values: list[ReachedValue], sink: "_LimitedBuffer") -> bytes:
         earlier: dict[int, int] = {}
         pickler = _SnapshotPickler(sink, self, earlier)
         for number, one in enumerate(values):
@@ -314,10 +325,10 @@ class JobSnapshot(Fingerprinter):
         pickler.dump(self.steps)
         return sink.getvalue()
 
-    def _mark_skipped(self, values: list[_Value], bytes_max: int) -> None:
+    def _mark_skipped(self, values: list[ReachedValue], bytes_max: int) -> None:
         """Mark unpicklable values as skipped, then the largest ones until the rest fit."""
         earlier: dict[int, int] = {}
-        sizes: dict[_Value, int] = {}
+        sizes: dict[ReachedValue, int] = {}
         too_large = f"it does not fit into limits.job_bytes_max, which leaves {bytes_max} bytes for it, compressed"
         for number, one in enumerate(values):
             try:
@@ -343,7 +354,7 @@ class JobSnapshot(Fingerprinter):
             if one.problem:  # A dict built from a set has a different order in each process.
                 one.fingerprint = self.fingerprint(one.value, is_ordered=False)
 
-    def _may_be_imported(self, one: _Value) -> bool:
+    def _may_be_imported(self, one: ReachedValue) -> bool:
         places = (place if isinstance(place[0], str) else self._class_place(place[0]) for place in one.places)
         return any(place is not None and self.modules[str(place[0])].is_importable for place in places)
 
@@ -367,7 +378,7 @@ class JobSnapshot(Fingerprinter):
         name = f"{kind.__module__}.{kind.__qualname__}"
         return restore.SavedClass(name, self._class_place(number), self._shapes[number], skeleton, internals)
 
-    def _describe(self, one: _Value) -> str:
+    def _describe(self, one: ReachedValue) -> str:
         owner, name = one.places[0]
         if isinstance(owner, str):
             return f"global {name!r} of {owner}"

@@ -8,10 +8,11 @@ An attempt writes only to its own directory, from which the publisher moves the 
 
 import contextlib
 import os
+from collections.abc import Callable
 from types import TracebackType
 
 from jobrunner.checksum import crc32
-from jobrunner.commit.directory.disk import Disk, SinkLike
+from jobrunner.commit.directory.disk import Disk, FileSink, SinkLike
 from jobrunner.commit.directory.paths import StagingPaths, is_part_name, staged_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
@@ -28,8 +29,10 @@ class OutputWriter:
     It can be passed to libraries as a binary stream with `write`, `flush`, `tell` and `close`.
     """
 
-    def __init__(self, sink: SinkLike, name: str) -> None:
+    def __init__(self, sink: SinkLike, name: str, path: str = "") -> None:
         self.name = name
+        self.path = path  # Where the file is, if it is local.
+        self.on_write: Callable[[memoryview], None] | None = None  # Receives all bytes that reach the file.
         self.records = 0
         self.types = self.schema = ""  # See OutputFile.
         self.bytes = 0
@@ -45,8 +48,7 @@ class OutputWriter:
         self.bytes += len(view)
         if len(view) >= _BUFFER_BYTES:
             self.flush()
-            self._crc = crc32(view, self._crc)
-            self._sink.write(view)
+            self._write(view)
             return len(view)
         self._buffer += view
         if len(self._buffer) >= _BUFFER_BYTES:
@@ -56,10 +58,15 @@ class OutputWriter:
     def flush(self) -> None:
         """Write the buffer to the file without syncing."""
         if self._buffer:
-            self._crc = crc32(self._buffer, self._crc)
             with memoryview(self._buffer) as view:
-                self._sink.write(view)
+                self._write(view)
             self._buffer.clear()
+
+    def _write(self, view: memoryview) -> None:
+        self._crc = crc32(view, self._crc)
+        self._sink.write(view)
+        if self.on_write is not None:
+            self.on_write(view)
 
     def tell(self) -> int:
         return self.bytes
@@ -113,11 +120,12 @@ class AttemptOutput:
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output. Raises StageGone if the staging directory is gone."""
         assert not self._is_sealed and is_part_name(file_name), file_name
+        path = os.path.join(self.path, staged_name(file_name, is_hidden=self._hides_parts))
         try:
-            sink = self._disk.open_new(os.path.join(self.path, staged_name(file_name, is_hidden=self._hides_parts)))
+            sink = self._disk.open_new(path)
         except FileNotFoundError as error:
             raise staging_gone(self._paths, self._disk) from error
-        writer = OutputWriter(sink, file_name)
+        writer = OutputWriter(sink, file_name, path if isinstance(sink, FileSink) else "")
         self._writers[file_name] = (output, writer)
         return writer
 

@@ -18,7 +18,7 @@ After two losses a task runs in isolation, and at `losses_max` it fails the job.
 
 from collections.abc import Iterator, Sequence
 
-from jobrunner.ids import AttemptId, SessionId
+from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access
 from jobrunner.master.state.commands import HOSTS_LEVEL
@@ -26,9 +26,9 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState, merges_name
-from jobrunner.protocol.client import EdgeKind, JobError
+from jobrunner.protocol.client import EdgeKind, JobError, Keeping
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone
+from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapDone
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
 _ANNOUNCED_MAX = 100  # From this attempt on, SIGTERM counts as a loss: the task may trigger it, as under earlyoom.
@@ -206,6 +206,46 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
             job.add_event(state.at_ms, "worker unreachable", cause=cause, worker=worker)
 
 
+def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, Stage, list[int]]]:
+    """Yield the needed outputs that a draining worker can hand over. Those in a checkpoint need not move.
+
+    A copying attempt is scheduled like any other, so its own input must stay available, and any worker must do.
+    """
+    sessions = state.sessions
+
+    def stays(owner: SessionId) -> bool:
+        return owner == session or (owner in sessions.live and not sessions.is_draining(sessions.live[owner]))
+
+    for job in state.active.values():
+        if job.submit.keeps is not Keeping.WORKERS or job.phase != JobPhase.RUNNING or job.exclusions.has_any:
+            continue
+        for stage in job.stages.values():
+            needed = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
+            merges = job.stages.get(merges_name(stage.spec.name))
+            parents = [*job.parents(stage), *filter(None, [merges])]
+            if needed and all(stays(owner) for parent in parents for owner in parent.outputs):
+                yield job, stage, needed
+
+
+def hand_over(state: MasterState, session: SessionId) -> None:
+    """Reopen the tasks whose output is on a draining worker. Their next attempts copy it: see `earlier_attempt`."""
+    for job, stage, partitions in movable_outputs(state, session):
+        _rerun(state, job, stage, partitions, what="output moving")
+        cause = f"{len(partitions)} outputs of {stage.spec.name} are copied to other workers"
+        job.add_event(state.at_ms, "worker draining", cause=cause, worker=state.describe_worker(session))
+
+
+def earlier_attempt(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> EarlierAttempt | None:
+    """Return the attempt whose output a reopened task can copy, from its worker or from the checkpoint."""
+    if not job.submit.keeps or stage.spec.final or not stage.done_token[partition]:
+        return None
+    owner = state.sessions.live.get(SessionId(stage.owner[partition]))
+    token = Token(stage.done_token[partition])
+    if owner is not None and owner.id not in job.exclusions.unreachable and partition not in stage.corruptions:
+        return EarlierAttempt(token, owner.address)
+    return EarlierAttempt(token, "") if job.submit.keeps is Keeping.CHECKPOINT else None
+
+
 def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, kind: LossKind) -> bool:
     """Count a corrupt or missing output. If that reaches the limit, fail the job and return True."""
     partition, submit = attempt.partition, job.submit
@@ -227,12 +267,12 @@ def _list_attempts(lost: list[AttemptId]) -> str:
     return shown if len(lost) <= 3 else f"{shown} and {len(lost) - 3} more"
 
 
-def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int]) -> None:
+def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], what: str = "output lost") -> None:
     """Reopen finished tasks whose output was lost."""
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         kept_max = job.submit.attempts_kept_max
-        job.history.add_of_task(stage.spec.name, partition, state.at_ms, "output lost", kept_max=kept_max)
+        job.history.add_of_task(stage.spec.name, partition, state.at_ms, what, kept_max=kept_max)
     if partitions:
         stage.version += len(partitions)
         job.version += len(partitions)

@@ -33,6 +33,7 @@ from jobrunner.master.state.commands import (
     ForgetJobs,
     ForgetWorkers,
     GiveUp,
+    HandOver,
     HashState,
     Kill,
     LeaveSession,
@@ -209,6 +210,13 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
         state.sessions.drain(session, on=command.on, reason=command.reason)
     state.assigned.mark_changed(session.id for session in sessions)
     return [session.id for session in sessions if state.sessions.is_draining(session)]
+
+
+def _hand_over(state: MasterState, command: HandOver) -> Result:
+    session = state.sessions.live.get(command.session)
+    if session is not None and state.sessions.is_draining(session):
+        lost_output.hand_over(state, session.id)
+    return None
 
 
 # --- jobs ------------------------------------------------------------------------------------------------------------
@@ -524,6 +532,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     ForgetJobs: _forget_jobs,
     ForgetWorkers: _forget_workers,
     DrainWorkers: _drain_workers,
+    HandOver: _hand_over,
     BeginClient: _begin_client,
     RunOperation: _run_operation,
     EndClient: _end_client,

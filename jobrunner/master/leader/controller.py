@@ -13,6 +13,7 @@ import msgspec
 from jobrunner.clock import update_median
 from jobrunner.ids import Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
+from jobrunner.master.apply.lost_output import movable_outputs
 from jobrunner.master.leader.access_watch import AccessWatch
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.rate_limits import RateLimits
@@ -34,6 +35,7 @@ from jobrunner.master.state.commands import (
     EndSession,
     ForgetJobs,
     ForgetWorkers,
+    HandOver,
     Placement,
     RaiseLevel,
     RecordEvent,
@@ -140,6 +142,7 @@ LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may
 PREFETCH_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.
 ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
 _BLOBS_S = 1.0  # Interval between scans for orphaned blobs.
+_HAND_OVER_S = 0.25  # Interval between scans for map output on draining workers.
 LOST_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
 FORGET_MAX = 1_000  # Jobs per command. Lowering jobs_kept_max can leave tens of thousands to drop.
 GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
@@ -212,7 +215,7 @@ class Controller:
         self._access = AccessWatch(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
-        self._blobs_due = now
+        self._blobs_due = self._hand_over_due = now
         self._unreachable: dict[SessionId, dict[SessionId, int]] = {}  # Source -> reporter -> failure count.
 
     # --- inputs -------------------------------------------------------------------------------------------------------
@@ -385,7 +388,17 @@ class Controller:
                 yield Proposal("speculate", Speculate(extras))
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
             yield Proposal(key, command)
+        yield from self._hand_overs(state, now)
         yield from self._housekeeping(state, now)
+
+    def _hand_overs(self, state: MasterState, now: float) -> Iterator[Proposal]:
+        """Move map output off draining workers, provided that another worker can take it."""
+        if not state.sessions.draining or not self._capacity.slots_of or now < self._hand_over_due:
+            return
+        self._hand_over_due = now + _HAND_OVER_S
+        for session in filter(state.sessions.is_draining, state.sessions.live.values()):
+            if any(movable_outputs(state, session.id)):
+                yield Proposal(f"hand over {session.id}", HandOver(session.id))
 
     def _speculative_attempts(self, state: MasterState, now: float) -> list[Placement]:
         """Place speculative attempts for stragglers in idle slots."""

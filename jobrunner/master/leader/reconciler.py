@@ -7,7 +7,7 @@ When map output is lost, the reduces that read it must be stopped unless they ha
 heartbeat may be stale, and restarting a reduce discards its work, so the worker is queried first.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container
 from itertools import filterfalse, islice
 from typing import TypeVar
 
@@ -15,10 +15,12 @@ import msgspec
 
 from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token
 from jobrunner.master.apply.access import paths_to_check
+from jobrunner.master.apply.lost_output import earlier_attempt
 from jobrunner.master.state.commands import HOSTS_LEVEL
+from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
-from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
     OLD_CHAINED_MAX,
@@ -145,7 +147,7 @@ class WorkerReconciler(msgspec.Struct):
                 break
             items.append(start)
             self.sent[running.token] = sequence
-        items += self._forgets(state.assigned.forgettable.get(session, {}), sequence, max(0, items_max - len(items)))
+        items += self._forgets(state, session, sequence, max(0, items_max - len(items)))
         _keep_only(self.asked, self.held)
         wants_heartbeat = sequence in self.asked.values()
         if not items and not wants_heartbeat:
@@ -153,14 +155,19 @@ class WorkerReconciler(msgspec.Struct):
         self.sequence = sequence
         return Instruct(epoch, session, sequence, items, self.void, wants_heartbeat)
 
-    def _forgets(self, forgettable: Mapping[JobId, None], sequence: int, count_max: int) -> list[Forget]:
+    def _forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
+        forgettable = state.assigned.forgettable.get(session, {})
         if self.forgotten.keys() == forgettable.keys():  # Fast path for the common case.
             return []
         _keep_only(self.forgotten, forgettable)
         self.checked = dict.fromkeys(filterfalse(forgettable.__contains__, self.checked))
         jobs = list(islice(filterfalse(self.forgotten.__contains__, forgettable), count_max))
         self.forgotten |= dict.fromkeys(jobs, sequence)
-        return [Forget(job) for job in jobs]
+        return [Forget(job, _is_resumable(state.jobs.get(job))) for job in jobs]
+
+
+def _is_resumable(job: JobRecord | None) -> bool:
+    return job is not None and bool(job.submit.keeps) and job.state is not JobState.COMMITTED
 
 
 def _token_of(running: AssignedAttempt) -> Token:
@@ -196,6 +203,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
     return Start(
         running.attempt, running.token, running.kind, job.submit.plan, linear.stage, linear.version, linear.share,
         job.schema_of(stage), running.size, after, check, edges, job.other_schemas(stage),
+        earlier=earlier_attempt(state, job, stage, running.attempt.partition),
     )  # fmt: skip
 
 

@@ -20,7 +20,6 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
 from jobrunner.master.state.commands import (
-    GRAPH_LEVEL,
     HOSTS_LEVEL,
     TINY_JOBS_LEVEL,
     AnyCommand,
@@ -34,6 +33,7 @@ from jobrunner.master.state.commands import (
     Prioritize,
     PutAndSubmit,
     PutChunk,
+    RaiseLevel,
     RegisterSession,
     Submit,
     check_level,
@@ -73,7 +73,6 @@ from jobrunner.protocol.client import (
     TransferLeadership,
     Transferred,
     WaitJob,
-    is_linear,
 )
 from jobrunner.protocol.cluster import (
     AddMaster,
@@ -386,8 +385,8 @@ class Requests:
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
         check_level(message, max(controller.level, self._master.state.level))
-        if self._master.state.level < GRAPH_LEVEL and (message.large_blobs or not is_linear(message.stages)):
-            raise Unavailable("the masters are raising their log level")
+        if self._master.state.level < controller.level:  # A new cluster: its first job must not lose its newer fields.
+            await self._master.propose(RaiseLevel(controller.level))
         message = job_at_level(message, self._master.state.level)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)
         existing: bool = await self._propose_with_follow_ups(controller, command)

@@ -11,7 +11,7 @@ from jobrunner.external_locks.table import ExternalLockResponse
 from jobrunner.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.protocol.client import SubmitJob, is_linear
+from jobrunner.protocol.client import Keeping, SubmitJob, is_linear
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
@@ -27,6 +27,7 @@ HOSTS_LEVEL = 3  # The masters track each host's access to paths, and all retrie
 ROWS_LEVEL = 4  # Adds schemas of rows, and `OutputFile.count`.
 GRAPH_LEVEL = 4  # From this level on, the stages of a job may be any DAG, and may write several outputs.
 LARGE_BLOBS_LEVEL = 4  # Adds `SubmitJob.large`.
+RESUME_LEVEL = 4  # Adds `SubmitJob.keeps` and HandOver.
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
@@ -84,6 +85,8 @@ def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
     """Return the job without the fields that this log level does not support."""
     if level < LARGE_BLOBS_LEVEL:
         job = msgspec.structs.replace(job, large=msgspec.UNSET)  # `check_level` has rejected jobs that have any.
+    if level < RESUME_LEVEL:
+        job = msgspec.structs.replace(job, keeps=msgspec.UNSET)
     if level < HOSTS_LEVEL:
         job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
     is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
@@ -96,6 +99,11 @@ def check_level(job: SubmitJob, level: int) -> None:
         raise Refused(
             f"job {job.job}: standard input and large files or lists need log level {LARGE_BLOBS_LEVEL}, but the "
             f"cluster is at level {level}: upgrade all masters, and keep them running until the level is raised"
+        )
+    if level < RESUME_LEVEL and job.keeps is Keeping.CHECKPOINT:
+        raise Refused(
+            f"job {job.job}: a checkpoint needs log level {RESUME_LEVEL}, but the cluster is at level {level}: upgrade "
+            "all masters, and keep them running until the level is raised"
         )
     if level < GRAPH_LEVEL and not is_linear(job.stages):
         raise Refused(
@@ -208,6 +216,12 @@ class DrainWorkers(Command, frozen=True):
     sessions: list[SessionId]
     on: bool
     reason: str
+
+
+class HandOver(Command, frozen=True):
+    """Reopen the tasks whose output a draining worker stores, so that other workers copy it."""
+
+    session: SessionId
 
 
 class BeginClient(Command, frozen=True):
@@ -333,6 +347,7 @@ AnyCommand = (
     | ForgetJobs
     | ForgetWorkers
     | DrainWorkers
+    | HandOver
     | BeginClient
     | RunOperation
     | EndClient

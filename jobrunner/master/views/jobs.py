@@ -34,6 +34,7 @@ from jobrunner.protocol.client import (
     JobList,
     JobsFound,
     JobStatus,
+    Keeping,
     ListJobs,
     StageStatus,
     WorkerInfo,
@@ -417,13 +418,19 @@ def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str
 
 
 def outputs_needed(state: MasterState, session: SessionId) -> int:
-    """Count the map outputs on a worker that a task may still read."""
+    """Count the map outputs on a worker that a task may still read or copy, and that no checkpoint holds."""
     return sum(
-        stage.outputs[session]
+        stage.outputs.get(session, 0) + (_outputs_moving(stage, session) if job.submit.keeps else 0)
         for job in state.active.values()
+        if job.submit.keeps is not Keeping.CHECKPOINT
         for stage in job.stages.values()
-        if session in stage.outputs and not stage.spec.final and job.output_needed(stage.spec.name)
+        if not stage.spec.final and job.output_needed(stage.spec.name)
     )
+
+
+def _outputs_moving(stage: Stage, session: SessionId) -> int:
+    unfinished = {at for at in (*stage.reopened, *stage.running) if stage.state_of(at) != TaskState.DONE}
+    return sum(bool(stage.done_token[at]) and stage.owner[at] == session for at in unfinished)
 
 
 def draining(state: MasterState, sessions: list[SessionId]) -> Draining:

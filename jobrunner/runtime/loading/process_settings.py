@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 _DECIMAL = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _LOCALE = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
-_LOOKUPS = frozenset({"environ", "getenv", "expandvars"})
+LOOKUPS = frozenset({"environ", "getenv", "expandvars"})
 
 
 def _read_decimal(decimal: Any) -> tuple[Any, ...]:
@@ -76,7 +76,7 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
 
     Inherited variables, which often hold credentials, are never returned.
     """
-    lookups = {name for function in functions for name in _looked_up(function)}
+    lookups = {name for function in functions for name in looked_up(function)}
     if not lookups and "TZ" not in os.environ:
         return {}
     inherited = system.initial_environment()
@@ -101,14 +101,14 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
         time.tzset()
 
 
-def _looked_up(function: FunctionType) -> Iterator[str | None]:
+def looked_up(function: FunctionType) -> Iterator[str | None]:
     """Yield the name in each lookup such as `os.getenv("NAME")`, or None if the name is computed."""
     for code in nested_code(function.__code__):
-        if _LOOKUPS.isdisjoint(code.co_names):
+        if LOOKUPS.isdisjoint(code.co_names):
             continue
         loads = [one for one in dis.get_instructions(code) if one.opname.startswith("LOAD_") and one.argval != "get"]
         for load, argument in zip(loads, [*loads[1:], None], strict=True):
-            if load.opcode in dis.hasname and load.argval in _LOOKUPS:
+            if load.opcode in dis.hasname and load.argval in LOOKUPS:
                 name = None
                 if argument is not None and argument.opname == "LOAD_CONST":
                     name = argument.argval

@@ -29,7 +29,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.files import open_named
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
-from jobrunner.protocol.worker import BlockOffer
+from jobrunner.protocol.worker import BlockOffer, MapDone
 
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
@@ -137,15 +137,36 @@ class PartitionFile:
         """Append the index, rename the file to `path` and return its size in bytes."""
         columns = self.offsets, self.lengths, self.rows, self.checksums
         index = BlockIndex(attempt, token, digest, *columns, counters or {}, input_digest, self.peaks)
-        data = msgspec.msgpack.encode(index)
-        self._file.write(data)
-        self._file.write(_TRAILER.pack(self._position, len(data), crc32(data), _MAGIC))
+        size = self._position + self._file.write(_encode_index(index, self._position))
         self._file.close()
         failpoint("map.block.temp")
         os.replace(self.path, path)
         self._finished = True
         failpoint("map.block.after")
-        return self._position + len(data) + _TRAILER.size
+        return size
+
+
+def _encode_index(index: BlockIndex, offset: int) -> bytes:
+    data = msgspec.msgpack.encode(index)
+    return data + _TRAILER.pack(offset, len(data), crc32(data), _MAGIC)
+
+
+def adopt_block(copy: Path, path: Path, report: MapDone) -> int:
+    """Verify a copy of another attempt's block file, and move it to `path` as the output that `report` describes.
+
+    Return its new size in bytes. Raises CorruptData if it is damaged or has other rows.
+    """
+    index = read_index(copy)
+    if (index.digest, sum(index.rows)) != (report.digest, report.rows):
+        raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
+    for partition in range(len(index.lengths)):
+        check_partition(copy, index, partition)
+    index = msgspec.structs.replace(index, attempt=report.attempt, token=report.token, counters=report.counters)
+    with open(copy, "r+b") as file:
+        end = file.seek(index.offsets[-1] + index.lengths[-1])
+        size = file.truncate(end + file.write(_encode_index(index, end)))
+    os.replace(copy, path)
+    return size
 
 
 def read_index(path: Path) -> BlockIndex:

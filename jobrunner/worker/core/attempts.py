@@ -494,7 +494,7 @@ class Attempts:
                     self._slots[attempt.slot].remove(token)
                 self._drop(token)  # Its verdict no longer matters.
         self._prefetch.keep_only(self.jobs())
-        return [*actions, ForgetJob(item.job)]
+        return [*actions, ForgetJob(item.job, item.is_resumable)]
 
     # --- slots -------------------------------------------------------------------------------------------------------
 

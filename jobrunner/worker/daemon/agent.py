@@ -42,6 +42,7 @@ from jobrunner.protocol.worker import (
     Start,
     Verdict,
 )
+from jobrunner.resume.retention import FINISHED
 from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
@@ -99,6 +100,7 @@ class Agent:
         )
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))
+        self._finished = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self, self._directory.below("trash"))
         self._owners = SlotOwners(can_share=not fork_server.one_job)
         self._decoder = message_decoder()
@@ -113,7 +115,12 @@ class Agent:
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
         self._totals, self._log_store = WorkerTotals(), LogStore(config.settings, config.cluster_dir)
         self._server = make_server(
-            config, self._totals, self._log_store, identity=self._directory.uuid, blocks=self._blocks
+            config,
+            self._totals,
+            self._log_store,
+            identity=self._directory.uuid,
+            blocks=self._blocks,
+            finished=self._finished[0],
         )
 
     # --- lifecycle ---------------------------------------------------------------------------------------------------
@@ -133,7 +140,10 @@ class Agent:
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings, config.cluster_dir)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
-        self._janitor = Janitor(config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs)
+        self._janitor = Janitor(
+            config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs, finished=self._finished,
+            limits=self._settings.resume,
+        )  # fmt: skip
         number = config.name if self._directory.number is None else self._directory.number
         identity = self._directory.uuid, uuid.uuid4().hex, number, self.address, os.getpid()
         hello = RegisterWorker(*identity, this_host(), config.slots, config.capacity)
@@ -301,8 +311,8 @@ class Agent:
                     failpoint("map.reported")
             case actions.DeleteFiles(start):
                 self._delete_files(start)
-            case actions.ForgetJob(job):
-                self._forget(job)
+            case actions.ForgetJob(job, is_resumable):
+                self._forget(job, is_resumable=is_resumable)
             case actions.Refuse(why):
                 logger.info("refused: %s", why)
 
@@ -431,6 +441,7 @@ class Agent:
             memory_bytes=self._memory_limit(start),
             outputs=outputs,
             gpus=gpus,
+            finished=self._finished,
         )
         self._pool.run(slot, run, lambda: self._log(start, limits))
 
@@ -538,8 +549,11 @@ class Agent:
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
             self._spawn(self._session.clean_up_late(plan))
 
-    def _forget(self, job: JobId) -> None:
+    def _forget(self, job: JobId, *, is_resumable: bool = True) -> None:
         self._pool.forget(job)
+        plan = self._artifacts.plan_of(job)
+        if plan is not None and plan.resume is not None:
+            self._janitor.job_ended(plan.resume.lineage, is_resumable=is_resumable)
         blobs = self._artifacts.forget(job, self._core.jobs())
         self._janitor.delete(drop_job(self._directory, job, blobs))
         if job in self._has_replay_blobs:

@@ -125,6 +125,9 @@ class ArtifactCache:
             with contextlib.suppress(OSError):
                 self._outputs[key] = self._keep_outputs(key, outputs_here(start, done, owner))
 
+    def plan_of(self, job: JobId) -> JobPlan | None:
+        return next((plan for plan in self._plans.values() if plan.job == job), None)
+
     def jobs(self) -> set[JobId]:
         """Return the jobs whose plans are cached."""
         return {plan.job for plan in self._plans.values()}

@@ -4,6 +4,7 @@
     GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
                                           a negative offset is relative to the end
     GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of the job failed on this host
+    /finished                             finished work (finished_server.py)
 
 The agent accepts no requests on /rpc. Instructions arrive on its outgoing connections to the masters.
 """
@@ -29,6 +30,7 @@ from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.blocks import PATH
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.daemon.finished_server import serve_finished
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import STREAMS, LogRead, LogStore, is_replay_file, read_log, replay_file
 
@@ -96,7 +98,7 @@ class _NoRequests:
 
 
 def make_server(
-    config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path
+    config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path, finished: str
 ) -> RpcServer:
     """Create the agent's server without starting it."""
     server = RpcServer(
@@ -119,6 +121,7 @@ def make_server(
     server.add_post(PATH, blocks_handler(blocks, totals.serve))
     server.add_get("/logs/{job}/{stage}/{partition}/{attempt}", logs)
     server.add_get("/jobs/{job}/{name}", replay_files)
+    serve_finished(server, finished, config.settings.resume)
     return server
 
 

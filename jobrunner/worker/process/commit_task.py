@@ -6,6 +6,7 @@ tolerates this.
 
 import errno
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -20,6 +21,7 @@ from jobrunner.formats.inputs import InputChanged, check_unchanged
 from jobrunner.planner.plan import JobPlan, path_of_file
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Start, Winners
+from jobrunner.resume.stores import checkpoint_store
 from jobrunner.runtime import ipc
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
@@ -39,6 +41,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
             committer.set_up()
         elif start.kind is TaskKind.PUBLISH:
             committer.publish(msgspec.msgpack.decode(run.outputs[0].read(), type=Winners, strict=False))
+            _delete_checkpoint(plan)
         elif start.kind is TaskKind.RETRACT:
             outcome = committer.retract()
         else:
@@ -50,6 +53,17 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
             raise StorageFailed(error.message, url=plan.output.url) from error
         outcome, detail = "refused", str(error)
     return CommitTaskDone(start.attempt, start.token, outcome, detail)
+
+
+def _delete_checkpoint(plan: JobPlan) -> None:
+    """Delete the work that a published job no longer needs. A failure is only logged, because the job has succeeded."""
+    if plan.resume is not None and plan.resume.checkpoint:
+        store = checkpoint_store(plan.resume.checkpoint)
+        try:
+            for lineage in store.superseded_by(plan.resume.lineage):
+                store.delete(lineage)
+        except (OSError, JobrunnerError) as error:
+            print(f"jobrunner: cannot delete the checkpoint: {error}", file=sys.stderr)
 
 
 class ProgressTicker:

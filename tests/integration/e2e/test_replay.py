@@ -1,6 +1,7 @@
 """`jobrunner replay`: reproducing a failed cluster attempt locally, and verifying a fix."""
 
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -82,14 +83,15 @@ def test_fixed_input_is_not_reported_as_same_failure(cluster: LocalCluster, tmp_
     assert f"{tmp_path / 'in/1.txt'} has changed" in found.stderr
 
 
-def test_reduce_replay_reads_recomputed_map_output(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_reduce_replay_reads_kept_or_recomputed_map_output(cluster: LocalCluster, tmp_path: Path) -> None:
     """Replays from the cluster directory without any master, and produces the same part as the job would have."""
     attempt = fail(cluster, tmp_path, "reduce")
     where = ["--dir", cluster.directory]
     found = replay(attempt, *where)
     assert found.returncode == 1, found.stderr
     assert "adding c" in found.stdout
-    assert "SystemExit: 7" in found.stderr
+    assert "SystemExit: 7" in found.stderr and "reusing upstream task" in found.stderr
+    shutil.rmtree(cluster.directory / "worker-0/finished")
     (tmp_path / "poison-reduce").unlink()
     found = replay(attempt, *where, "--output", tmp_path / "part")
     assert found.returncode == 0, found.stderr

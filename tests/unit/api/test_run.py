@@ -34,6 +34,7 @@ class FakeCluster:
     kept: bool = False
     stopped: int = 0
     is_deleted: bool = False
+    keeps_finished_work: bool = True
 
     @property
     def settings(self) -> Settings:
@@ -43,6 +44,9 @@ class FakeCluster:
         pass
 
     def begin_job(self, job: str, output: str, *, is_unique: bool) -> None:
+        pass
+
+    def job_committed(self, lineage: str) -> None:
         pass
 
     def keep(self) -> None:
@@ -80,7 +84,7 @@ def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
 def preforked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePreforked:
     fake = FakePreforked(FakeCluster(tmp_path / "temporary"))
     embedded = type(sys)("jobrunner.cluster.embedded")
-    embedded.prefork_embedded = lambda: fake  # type: ignore[attr-defined]
+    embedded.prefork_embedded = lambda may_fork: fake  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "jobrunner.cluster.embedded", embedded)
     return fake
 

@@ -1,12 +1,15 @@
 """Draining workers get no new attempts, and are reported as idle once no job needs them."""
 
-from jobrunner.ids import SessionId
+import msgspec
+
+from jobrunner.ids import SessionId, Token
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import draining, waiting_for, worker_infos
-from jobrunner.protocol.client import JobState
+from jobrunner.protocol.client import JobState, Keeping
 from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.worker import EarlierAttempt
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
 
 
@@ -93,3 +96,56 @@ def test_drain_is_snapshotted_hashed_and_dropped_with_worker() -> None:
     assert cluster.state.sessions.draining
     cluster.propose(ForgetWorkers(["dir0"]))
     assert not cluster.state.sessions.draining
+
+
+def start_keeping(cluster: FakeCluster, keeps: Keeping) -> tuple[SessionId, SessionId]:
+    """Finish the four maps of a job that keeps its work, two on each worker."""
+    first, second = start_job(cluster, maps=4, reduces=2)
+    job = cluster.state.jobs[JOB]
+    job.submit = msgspec.structs.replace(job.submit, keeps=keeps)
+    cluster.finish_all("map")
+    return first, second
+
+
+def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None:
+    cluster = FakeCluster()
+    first, second = start_keeping(cluster, Keeping.WORKERS)
+    maps = cluster.state.jobs[JOB].stages[MAP]
+    moving = {
+        at: EarlierAttempt(Token(maps.done_token[at]), cluster.state.address_of(first)) for at in maps.outputs_at(first)
+    }
+    drain(cluster, first)
+    for _ in range(10):
+        cluster.now += 0.3
+        cluster.tick()
+    copies = cluster.running("map")
+    assert {start.attempt.partition: start.earlier for _, start in copies} == moving
+    assert {session for session, _ in copies} == {second}
+    assert draining(cluster.state, [first]) == Draining(True, 0, 2)
+    counters = dict(cluster.state.jobs[JOB].counters)
+    cluster.finish_all("map")
+    assert draining(cluster.state, [first]).drained
+    assert cluster.state.jobs[JOB].counters == counters
+    cluster.run()
+    assert (cluster.job, maps.started) == (JobState.COMMITTED, 6)
+
+
+def test_output_stays_while_no_other_worker_can_take_it() -> None:
+    cluster = FakeCluster()
+    for session in start_keeping(cluster, Keeping.WORKERS):
+        drain(cluster, session)
+    cluster.listen(1)
+    assert cluster.state.jobs[JOB].stages[MAP].complete
+
+
+def test_worker_with_checkpointed_output_may_leave_at_once() -> None:
+    cluster = FakeCluster()
+    first, _ = start_keeping(cluster, Keeping.CHECKPOINT)
+    maps = cluster.state.jobs[JOB].stages[MAP]
+    tokens = {maps.done_token[at] for at in maps.outputs_at(first)}
+    drain(cluster, first)
+    assert draining(cluster.state, [first]).drained
+    cluster.propose(EndSession(first, "left"))
+    del cluster.held[first]
+    cluster.listen(1)
+    assert {start.earlier for _, start in cluster.running("map")} == {EarlierAttempt(Token(one), "") for one in tokens}

@@ -173,7 +173,7 @@ def test_forgetting_job_recalls_attempts_and_kills_slot() -> None:
     """Queued attempts must not start while their slot is being killed."""
     worker, items = busy(2)
     actions = worker.instruct(Forget(JOB))
-    assert kinds(actions)[:2] == ["Recall", "KillSlot"] and actions[-1] == todo.ForgetJob(JOB)
+    assert kinds(actions)[:2] == ["Recall", "KillSlot"] and actions[-1] == todo.ForgetJob(JOB, is_resumable=False)
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == []
     assert worker.core.held() == []
     other = start(30, job=OTHER)

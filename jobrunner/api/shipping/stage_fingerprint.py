@@ -1,0 +1,386 @@
+"""The fingerprint of the code that one stage runs: everything that its functions can reach, and nothing else.
+
+    functions ─► globals, closures, defaults, classes and modules, as `snapshot.py` finds them
+              ─► top-level statements that configure a library, or that create a value which cannot be compared
+              ─► the source of modules that only tasks import, and the files of small installed packages
+
+The result has one hash for each of these parts, under a name that tells the user what has changed. Comments and line
+numbers are in none of them.
+"""
+
+import ast
+import contextlib
+import decimal
+import hashlib
+import importlib.util
+import os
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import islice
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import msgspec
+
+from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names
+from jobrunner.api.shipping.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.planner.code_bundle import MAIN_ALIAS, Bundle
+from jobrunner.resume.records import digest
+from jobrunner.runtime.loading.fingerprint import global_names, has_foreign_metaclass
+from jobrunner.runtime.loading.importing import is_main_guard
+from jobrunner.runtime.loading.process_settings import LOOKUPS, looked_up, read_settings
+from jobrunner.runtime.loading.restore import Place
+
+_LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
+_PACKAGE_FILES_MAX, _PACKAGE_BYTES_MAX = 100, 4 << 20  # Larger packages are identified by their version alone.
+_WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
+_HOOKS = frozenset({"setup", "setup_slot", "close"})
+_SEEDING = re.compile(rb"seed\w*\s*\(")
+
+
+class CodeFingerprint(msgspec.Struct, frozen=True):
+    """The result for one set of functions. `doubts` are reasons why their code cannot be compared between runs."""
+
+    parts: dict[str, str]
+    doubts: list[str]
+    variables: tuple[str, ...]  # The environment variables that the functions may read.
+    uses_position: bool
+
+
+class JobFingerprinter:
+    """A source of fingerprints for the stages of one job, given its snapshot and its code bundle."""
+
+    def __init__(self, snapshot: JobSnapshot, bundle: Bundle) -> None:
+        self.snapshot, self.bundle = snapshot, bundle
+        self.statements = {
+            "__main__" if module.name == MAIN_ALIAS else module.name: _statements(module.source)
+            for module in bundle.modules
+            if module.was_imported
+        }
+        self._packages: dict[str, str] = {}
+
+    def of(self, functions: dict[str, Any], others: Iterable[Any] = ()) -> CodeFingerprint:
+        """Fingerprint functions by their role, such as "map function". `others` are those of other stages."""
+        try:
+            return _StageSnapshot(self, functions, others).result()
+        except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
+            return CodeFingerprint({}, [f"the code cannot be inspected ({type(error).__name__})"], (), False)
+
+    def class_names(self) -> list[str]:
+        """Return a name for each of the snapshot's classes that identifies it in other runs of the job."""
+        classes = self.snapshot.classes
+        names = [f"{kind.__module__}.{kind.__qualname__}" for kind in classes]
+        counts, seen = Counter(names), Counter[str]()
+        for number, kind in enumerate(classes):
+            if counts[names[number]] > 1:
+                names[number] += f" {digest(self.of({'class': kind}).parts)}"
+            seen[names[number]] += 1
+            names[number] += "'" * (seen[names[number]] - 1)
+        return names
+
+    def may_be_seeded(self) -> bool:
+        """Return False if the program has certainly not seeded a global random number generator."""
+        sources = [module.source for module in self.bundle.modules] + [*map(str.encode, self.bundle.texts.values())]
+        if self.snapshot.is_own("__main__"):
+            try:
+                with open(vars(sys.modules["__main__"])["__file__"], "rb") as file:
+                    sources.append(file.read())
+            except (KeyError, TypeError, OSError):  # A notebook or a prompt.
+                return True
+        return any(map(_SEEDING.search, sources))
+
+    def package(self, name: str) -> str:
+        if name not in self._packages:
+            self._packages[name] = _package_digest(name)
+        return self._packages[name]
+
+
+# --- top-level statements --------------------------------------------------------------------------------------------
+
+
+class _Statement(msgspec.Struct, frozen=True, eq=False):
+    """A statement that runs when a module is imported."""
+
+    node: ast.stmt
+    binds: frozenset[str]  # The globals that it assigns.
+    calls: frozenset[str]  # `a` for each statement of the form `a.b.c(...)` in it.
+    modifies: frozenset[str]  # `a` for each assignment to `a.b` or `a[b]` in it.
+
+
+@lru_cache(maxsize=256)
+def _statements(source: bytes) -> list[_Statement]:
+    try:
+        body = ast.parse(source).body
+    except (SyntaxError, ValueError):
+        return []
+    return [_statement(node) for node in body if not is_main_guard(node)]
+
+
+def _statement(statement: ast.stmt) -> _Statement:
+    binds, calls, modifies = set[str](), set[str](), set[str]()
+    nodes: list[ast.AST] = [statement]
+    for node in nodes:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                binds.add(node.name)
+                continue
+            case ast.alias():
+                binds.add(node.asname or node.name)
+            case ast.Name(ctx=ast.Store()):
+                binds.add(node.id)
+            case ast.Expr(value=ast.Call()):
+                calls.add(_root(node.value))
+            case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                modifies.add(_root(node))
+        nodes += ast.iter_child_nodes(node)
+    return _Statement(statement, frozenset(binds), frozenset(calls), frozenset(modifies))
+
+
+def _root(node: ast.expr) -> str:
+    while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
+        node = node.func if isinstance(node, ast.Call) else node.value
+    return node.id if isinstance(node, ast.Name) else ""
+
+
+# --- installed packages ----------------------------------------------------------------------------------------------
+
+
+def _package_digest(name: str) -> str:
+    """Hash the files of a small package, which is often reinstalled or edited without a new version number."""
+    try:
+        spec = importlib.util.find_spec(name)
+        if spec is None:
+            return "absent"
+        roots = list(spec.submodule_search_locations or ())
+        files = list(islice(_code_files(roots), _PACKAGE_FILES_MAX + 1)) if roots else [spec.origin or ""]
+        if len(files) > _PACKAGE_FILES_MAX or sum(map(os.path.getsize, files)) > _PACKAGE_BYTES_MAX:
+            return ""
+        content = hashlib.sha256()
+        for path in sorted(files):
+            with open(path, "rb") as file:
+                content.update(file.read())
+        return content.hexdigest()[:24]
+    except (ImportError, ValueError, OSError):  # The module has no files, or they are in an archive.
+        return ""
+
+
+def _code_files(roots: list[str]) -> Iterator[str]:
+    for root in roots:
+        for directory, children, names in os.walk(root):
+            children[:] = [name for name in children if name != "__pycache__"]
+            yield from (os.path.join(directory, name) for name in names if name.endswith((".py", ".so")))
+
+
+def _package_of(value: Any) -> str:
+    """Return the top-level module that defines a module, function, class or instance."""
+    if isinstance(value, ModuleType):
+        return value.__name__.partition(".")[0]
+    owner = getattr(value, "__self__", None) if callable(value) else None
+    owner = value if owner is None or isinstance(owner, ModuleType) else owner
+    name = getattr(owner, "__module__", None) if callable(owner) else type(owner).__module__
+    return name.partition(".")[0] if isinstance(name, str) else ""
+
+
+# --- one stage -------------------------------------------------------------------------------------------------------
+
+
+class _StageSnapshot(JobSnapshot):
+    """The part of a job's snapshot that some of its functions reach."""
+
+    def __init__(self, job: JobFingerprinter, functions: dict[str, Any], others: Iterable[Any]) -> None:
+        self._job = job
+        self._packages: set[str] = set()  # Top-level names of the modules reached that do not ship with the job.
+        self._imported: set[str] = set()
+        self._labels: dict[int, str] = {}  # Class names, by id.
+        self._included: dict[_Statement, str] = {}  # With their modules.
+        self._doubts: list[str] = []
+        # A class often has both the map and the reduce function as methods.
+        self._other_methods = {id(one.__func__ if isinstance(one, MethodType) else one) for one in others}
+        self._other_methods -= {id(one.__func__ if isinstance(one, MethodType) else one) for one in functions.values()}
+        self._skipped: list[tuple[Any, Place]] = []
+        super().__init__(None, job.snapshot.home)
+        self._own |= job.snapshot._own
+        for role, function in functions.items():
+            if function is not None:
+                self._add_value(function, ("", role))
+        self._read_all()
+        while self._add_skipped() | self._add_statements():
+            self._read_all()
+
+    # --- what is reached ---
+
+    def visit(self, value: Any) -> None:
+        if isinstance(value, type | ModuleType | FunctionType) and not self.is_own(package := _package_of(value)):
+            self._packages.add(package)
+        super().visit(value)
+
+    def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
+        """Unlike a whole job's snapshot, tell `eval(text)` from `model.eval()`."""
+        is_called = not {"globals", "eval", "exec"}.isdisjoint(global_names(code))
+        return is_called or "__globals__" in names or {"sys", "modules"} <= {*names}
+
+    def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
+        self._imported.update(imported_names(codes, package))
+        super()._add_imports(codes, package)
+
+    def _add_value(self, value: Any, place: Place) -> None:
+        function = value.__func__ if isinstance(value, staticmethod | classmethod) else value
+        if isinstance(place[0], int) and id(function) in self._other_methods:
+            self._skipped.append((value, place))
+        else:
+            super()._add_value(value, place)
+
+    def _add_skipped(self) -> bool:
+        """Add the methods of other stages that this one may call. Return whether there were any."""
+        is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
+        skipped, self._skipped = self._skipped, []
+        for value, (number, name) in skipped:
+            kind = self.classes[int(number)]
+            is_foreign = has_foreign_metaclass(kind) or not all(
+                self.is_own(one.__module__) for one in kind.__mro__[:-1]
+            )
+            if is_dynamic or is_foreign or name in self.names or name in _HOOKS or name.startswith("__"):
+                super()._add_value(value, (number, name))
+            else:
+                self._skipped.append((value, (number, name)))
+        return len(self._skipped) < len(skipped)
+
+    def _add_statements(self) -> bool:
+        """Add the top-level statements whose effect no value shows, and what they use. Return whether any is new."""
+        handles = {self._global_of(place) for one in self._values.values() if one.handle for place in one.places}
+        count = len(self._included)
+        for module, statements in self._job.statements.items():
+            own_handles = {name for owner, name in handles if owner == module}
+            for one in statements:
+                if one in self._included or module not in sys.modules:
+                    continue
+                if own_handles & (one.binds | one.calls | one.modifies) or self._configures(module, one):
+                    self._include(module, one)
+        return len(self._included) > count
+
+    def _global_of(self, place: Place) -> tuple[str, str]:
+        """Return the module and the global through which an import creates the value at a place."""
+        owner, name = place
+        if isinstance(owner, int):
+            return self.classes[owner].__module__, self.classes[owner].__qualname__.partition(".")[0]
+        return owner, name.partition(".")[0]
+
+    def _configures(self, module: str, statement: _Statement) -> bool:
+        """Return whether a statement may change the behavior of a library that the functions use."""
+        namespace = vars(sys.modules[module])
+        for name in namespace.keys() & (statement.calls | statement.modifies):
+            value, package = namespace[name], _package_of(namespace[name])
+            if self.is_own(package) and name in statement.calls and isinstance(value, FunctionType | ModuleType):
+                return True  # A function of the job may configure anything.
+            is_used = package not in _WITHOUT_EFFECT and package in self._packages | self._imported
+            if is_used and not self.is_own(package) and (callable(value) or isinstance(value, ModuleType)):
+                return True
+        return False
+
+    def _include(self, module: str, statement: _Statement) -> None:
+        self._included[statement] = module
+        nodes = list(ast.walk(statement.node))
+        names = [node.id for node in nodes if isinstance(node, ast.Name)]
+        self.names |= dict.fromkeys([*names, *(node.attr for node in nodes if isinstance(node, ast.Attribute))])
+        self._add_globals(module, names)
+
+    # --- how it is hashed ---
+
+    def _read_value(self, one: ReachedValue) -> None:
+        known = self._job.snapshot._values.get(id(one.value))
+        classes = self._job.snapshot.class_numbers  # The whole job's fingerprints contain these numbers.
+        if known is None or known.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in known.code):
+            super()._read_value(one)
+            return
+        one.fingerprint, one.handle = known.fingerprint, known.handle
+        for part in known.code:
+            self.visit(part)
+
+    def _of_object(self, value: Any) -> Any:
+        if id(value) in self.class_numbers:
+            return "class", self._label(value)
+        return super()._of_object(value)
+
+    def _of_function(self, function: FunctionType) -> Any:
+        result = super()._of_function(function)
+        if self.is_named(function):
+            return result
+        annotations = {}
+        with contextlib.suppress(Exception):  # Python 3.14 evaluates them here.
+            annotations = function.__annotations__
+        code = function.__code__
+        return self._hash(
+            "function", [result, function.__qualname__, code.co_flags, code.co_posonlyargcount, annotations]
+        )
+
+    def _label(self, kind: type) -> str:
+        if id(kind) not in self._labels:
+            name = f"{kind.__module__}.{kind.__qualname__}"
+            self._labels[id(kind)] = name + "'" * sum(label.rstrip("'") == name for label in self._labels.values())
+        return self._labels[id(kind)]
+
+    def _name(self, place: Place) -> str:
+        owner, name = place
+        if isinstance(owner, int):
+            return f"{self._label(self.classes[owner])}.{name}"
+        return f"{owner}.{name}" if owner else f"the {name}"
+
+    # --- the result ---
+
+    def result(self) -> CodeFingerprint:
+        parts: dict[str, str] = {}
+        for kind, shape in zip(list(self.classes), self._shapes, strict=True):
+            internals = {name: value for name, value in self._internals(kind).items() if name != "__firstlineno__"}
+            parts[f"class {self._label(kind)}"] = digest(shape, self.fingerprint(internals))
+        for one in list(self._values.values()):
+            names = [self._name(place) for place in one.places if "." not in place[1]]
+            parts |= dict.fromkeys(names, one.fingerprint.hex())
+            if not one.fingerprint or (one.handle and not any(map(self._is_created_by_import, one.places))):
+                self._doubts.append(f"{self._name(one.places[-1])} cannot be compared with its earlier value")
+        for module in dict.fromkeys(self._included.values()):
+            included = [ast.dump(one.node) for one in self._job.statements[module] if one in self._included]
+            parts[f"a top-level statement of {module}"] = digest(included)
+        parts |= self._module_parts()
+        if not {"import_module", "__import__"}.isdisjoint(self.names):
+            self._doubts.append("the code imports modules by computed names")
+        variables = self._variables()
+        parts["the environment variables that the code reads"] = digest(variables)
+        return CodeFingerprint(parts, self._doubts, variables, "attempt_id" in self.names)
+
+    def _is_created_by_import(self, place: Place) -> bool:
+        module, name = self._global_of(place)
+        return any(name in one.binds for one in self._job.statements.get(module, ()))
+
+    def _module_parts(self) -> dict[str, str]:
+        """Hash the modules that only tasks import, the installed packages, and their process-wide settings."""
+        parts, shipped = {}, {module.name for module in self._job.bundle.modules}
+        for name in sorted(self._imported):
+            if name in shipped and name not in sys.modules:
+                parts[f"module {name}"] = self.fingerprint(list(code_of_unimported(name)[0])[:1]).hex()
+            elif name not in shipped and "." not in name and not self.is_own(name):
+                self._packages.add(name)
+        for name in sorted(self._packages - sys.stdlib_module_names - {"jobrunner", ""}):
+            parts[f"package {name}"] = self._job.package(name)
+        settings = read_settings()
+        for name in (decimal.__name__, *sorted({"locale", "numpy"} & self._packages & settings.keys())):
+            parts[f"a setting of {name}"] = digest(settings[name])
+        return parts
+
+    def _variables(self) -> tuple[str, ...]:
+        """Return the variables that are looked up by name. For other lookups, any string in the code may be a name."""
+        if LOOKUPS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
+            return ("TZ",)
+        codes = set(self.codes)
+        found = {name for one in self._functions.values() if one.__code__ in codes for name in looked_up(one)}
+        unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
+        texts: list[Any] = [one.value for one in self._values.values()]
+        texts += [constant for code in (*codes, *unimported) for constant in code.co_consts]
+        texts += [node.value for one in self._included for node in ast.walk(one.node) if isinstance(node, ast.Constant)]
+        texts += [
+            item for one in texts if type(one) in (tuple, list, set, frozenset, dict) for item in islice(one, 1_000)
+        ]
+        words = {word for text in texts if type(text) is str for word in re.findall(r"\w+", text[:1_000])}
+        return tuple(sorted({"TZ", *filter(None, found), *words.intersection(os.environ)} - {"_"}))

@@ -1,0 +1,18 @@
+"""Finished work: the output of finished tasks, kept so that a later attempt can copy it instead of running.
+
+    attempt finishes ──► its files and a record ──► a store: this disk, another worker's, or the checkpoint
+    --resume: records + fingerprints ──► `matching` ──► the plan names a record for each reusable task
+    lost or drained worker: the masters name the attempt whose record the next attempt copies
+
+A run and the runs that resume it form a lineage, which is one directory in each store:
+
+    SCOPE.ID/                          SCOPE hashes the user and the output. IDs sort by time
+        RUN.ENVIRONMENT.jsonl          a journal: the run, the worker's environment, and a record for each task
+        RUN.TOKEN.jsonl                in a checkpoint, each record is an object of its own
+        RUN.TOKEN.N                    the files of an attempt; locally, hard links where possible
+
+`records` defines the journals, `stores` reads and writes them, `matching` decides what a run may reuse, and
+`retention` deletes work. Attempts use `runtime/finished_work.py`, and submitters `api/resume.py`.
+
+This package runs no user code and never decodes rows.
+"""

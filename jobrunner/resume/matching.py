@@ -1,0 +1,347 @@
+"""The decision which finished tasks a run may reuse, and why the others run.
+
+A task is identified by its key, never by its number:
+
+    key = hash(fingerprint of its stage, byte ranges and versions of its files, keys of the tasks that it reads)
+
+A record with the same key is reusable if its files exist, and if the values that the task or its ancestors read are
+unchanged. The attempt checks the rest: its input digests, its environment and the checksums.
+"""
+
+from bisect import bisect_left, bisect_right, insort
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from itertools import groupby
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.planner.plan import Fingerprint, StagePlan
+from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.values import OutputFile, TaskKind
+from jobrunner.protocol.worker import OutputDone
+from jobrunner.resume.records import (
+    JOURNAL,
+    POSITION,
+    Environment,
+    FinishedTask,
+    Run,
+    decode_record,
+    digest,
+    journal_lines,
+)
+from jobrunner.resume.stores import RemoteStore, Store
+from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile
+from jobrunner.storage.filesystem import is_file_server
+
+_READS_MAX = 16  # Concurrent requests to a remote store.
+_NAMED_MAX = 3
+_START = attrgetter("start")
+
+
+class KeptTask(msgspec.Struct, frozen=True):
+    """A record and its location."""
+
+    record: FinishedTask
+    store: str
+    journal: str
+    offset: int
+    length: int
+    is_complete: bool  # The store lists all of its files.
+
+
+class History(msgspec.Struct):
+    """The content of one lineage over all stores. A later entry of `tasks` is preferred."""
+
+    lineage: str
+    runs: dict[str, Run] = {}
+    environments: dict[str, dict[str, str]] = {}
+    tasks: list[KeptTask] = []
+    damaged: int = 0  # Unreadable lines.
+
+    @property
+    def latest(self) -> Run:
+        return self.runs[max(self.runs)]
+
+    def add(self, store: Store) -> None:
+        """Read the lineage's journals in a store. Raises OSError."""
+        names = set(store.names(self.lineage))
+        journals = sorted(name for name in names if name.endswith(JOURNAL))
+        is_parallel = isinstance(store, RemoteStore) and not is_file_server(store.url)
+        with ThreadPoolExecutor(_READS_MAX if is_parallel else 1) as pool:
+            contents = pool.map(lambda name: store.read(f"{self.lineage}/{name}"), journals)
+            for journal, content in zip(journals, contents, strict=True):
+                for offset, line in journal_lines(content):
+                    match record := decode_record(line):
+                        case Run():
+                            self.runs[record.run] = record
+                        case Environment():
+                            self.environments[record.id] = record.values
+                        case FinishedTask():
+                            is_complete = names.issuperset(record.files)
+                            self.tasks.append(KeptTask(record, store.url, journal, offset, len(line), is_complete))
+                        case None:
+                            self.damaged += 1
+
+    def known_tasks(self) -> Iterator[tuple[Run, KeptTask]]:
+        """Yield the tasks whose run and environment are known, each with its run."""
+        for task in self.tasks:
+            if task.record.run in self.runs and task.record.environment in self.environments:
+                yield self.runs[task.record.run], task
+
+
+# --- keys ------------------------------------------------------------------------------------------------------------
+
+
+def _source_of(run: Run, stage: StagePlan, partition: int) -> int | None:
+    ranges = run.splits[stage.first_split + partition] if stage.reads_splits else None
+    return run.inputs[ranges[0].file].source if ranges else None
+
+
+def _fingerprints(run: Run) -> Callable[[str, int | None], Fingerprint | None]:
+    """Return a lookup by stage and input. A task without a file has the stage's first fingerprint."""
+    by_source: dict[tuple[str, int | None], Fingerprint] = {(one.stage, one.source): one for one in run.fingerprints}
+    by_source |= {(one.stage, None): one for one in reversed(run.fingerprints)}
+    return lambda stage, source: by_source.get((stage, source))
+
+
+def _has_version(file: InputFile) -> bool:
+    """Return whether a change to the file would be visible. An opaque split must pin its version itself."""
+    return file.split is not None or bool(file.etag) or (file.mtime_ns > 0 and file.bytes != UNSIZED)
+
+
+def task_keys(run: Run) -> dict[str, list[str]]:
+    """Return the key of each task, by stage."""
+    find, keys = _fingerprints(run), dict[str, list[str]]()
+    files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
+
+    @cache
+    def of_stage(name: str, source: int | None) -> tuple[str, bool]:
+        fingerprint = find(name, source)
+        assert fingerprint is not None, name
+        return digest(name, fingerprint.parts), fingerprint.uses_position
+
+    for stage in run.stages:
+        single = [keys[parent] for parent in stage.one_to_one]
+        whole = digest([keys[edge.source] for edge in stage.inputs if edge.kind is not EdgeKind.ONE_TO_ONE])
+        keys[stage.name] = []
+        for partition in range(stage.tasks):
+            code, uses_position = of_stage(stage.name, _source_of(run, stage, partition))
+            ranges = run.splits[stage.first_split + partition] if stage.reads_splits else ()
+            split = [(files[one.file], one.start, one.length) for one in ranges]
+            position = partition if uses_position or stage.kind is TaskKind.REDUCE else None
+            keys[stage.name].append(digest(code, split, whole, [parent[partition] for parent in single], position))
+    return keys
+
+
+# --- matching --------------------------------------------------------------------------------------------------------
+
+
+class StageMatch(msgspec.Struct):
+    """The reusable tasks of a stage by partition, and the number of other tasks by the reason why they run."""
+
+    reusable: dict[int, KeptTask] = {}
+    reasons: Counter[str] = msgspec.field(default_factory=Counter)
+
+
+class _Matcher:
+    def __init__(self, run: Run, history: History) -> None:
+        self._run, self._history = run, history
+        self._keys = task_keys(run)
+        self._earlier_keys = {id: task_keys(one) for id, one in history.runs.items()}
+        self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
+        for earlier, task in history.known_tasks():
+            attempt = task.record.report.attempt
+            if keys := self._earlier_keys[earlier.run].get(attempt.stage):  # The masters add merge stages.
+                self._kept.setdefault(attempt.stage, {}).setdefault(keys[attempt.partition], []).append(task)
+        self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
+        self._fingerprint, self._latest_fingerprint = _fingerprints(run), _fingerprints(history.latest)
+        self._changed = {
+            id: {name for name in {*run.values, *one.values} if run.values.get(name) != one.values.get(name)}
+            for id, one in history.runs.items()
+        }
+
+    def match(self, stage: StagePlan) -> StageMatch:
+        """Match the tasks of a stage, after those of its parents."""
+        keys, kept, result = self._keys[stage.name], self._kept.get(stage.name, {}), StageMatch()
+        inherited = set[str]().union(*(self._reads[edge.source] for edge in stage.inputs))
+        reads = self._reads[stage.name] = set(inherited)
+        planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
+        for partition, key in enumerate(keys):
+            reason = "they did not finish" if key in planned else self._difference(stage, partition)
+            for task in kept.get(key, ()):
+                reads.update(task.record.reads)
+                if objection := self._objection(task, partition, inherited):
+                    reason = objection
+                else:
+                    result.reusable[partition] = task
+            if key not in kept:
+                reads.update(*self._changed.values())
+            if partition not in result.reusable:
+                result.reasons[reason] += 1
+        return result
+
+    def _objection(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
+        """Return why a record with the right key cannot be reused, or "".
+
+        The values that ancestors read count too, because they can change the order of rows, which digests ignore.
+        """
+        record, changed = task.record, self._changed[task.record.run]
+        if names := changed.intersection(record.reads) or changed & inherited:
+            return _changed(names)
+        earlier, run = self._history.runs[record.run], self._run
+        if (earlier.classes, earlier.memo_classes) != (run.classes[: len(earlier.classes)], run.memo_classes):
+            return "the job's classes changed"
+        if POSITION in record.reads and record.report.attempt.partition != partition:
+            return "they depend on their task number, which changed"
+        return "" if task.is_complete else "their output was deleted to free space"
+
+    def _difference(self, stage: StagePlan, partition: int) -> str:
+        """Return why no earlier run had this task."""
+        source = _source_of(self._run, stage, partition)
+        now, before = self._fingerprint(stage.name, source), self._latest_fingerprint(stage.name, source)
+        if now is None or before is None:
+            return "the stage or its input is new"
+        if doubts := [name for name, value in now.parts.items() if value == self._run.run]:
+            return doubts[0]
+        if now.parts != before.parts:
+            differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
+            return _changed(differing or now.parts.keys() ^ before.parts.keys())
+        if source is None:
+            return "their input changed"
+        files = (self._run.inputs[one.file] for one in self._run.splits[stage.first_split + partition])
+        if all(map(_has_version, files)):
+            return "their input is new or changed"
+        return "their input has neither a modification time nor an ETag"
+
+    def drop_widened(self, matches: dict[str, StageMatch]) -> None:
+        """Drop the tables that may have their schema from a task which is not reused."""
+        reused = [task for one in matches.values() for task in one.reusable.values()]
+        ids = set(map(id, reused))
+        groups = (tasks for kept in self._kept.values() for tasks in kept.values())
+        widened = {
+            one for tasks in groups if ids.isdisjoint(map(id, tasks)) for task in tasks for one in _widened(task)
+        }
+        outputs = {output for output, _ in widened.difference(*map(_widened, reused))}
+        for stage in self._run.stages if outputs else ():
+            result = matches[stage.name]
+            for partition, task in list(result.reusable.items()):
+                if outputs & task.record.schemas.keys() & {stage.output, *(file.output for file in _files(task))}:
+                    del result.reusable[partition]
+                    result.reasons["their column types may come from a task that changed"] += 1
+
+
+def _files(task: KeptTask) -> list[OutputFile]:
+    return task.record.report.files if isinstance(task.record.report, OutputDone) else []
+
+
+def _widened(task: KeptTask) -> set[tuple[str, str]]:
+    """Return the outputs whose schema a task has set or widened, each with the new schema."""
+    return {(file.output, file.schema) for file in _files(task) if file.schema} - task.record.schemas.items()
+
+
+def _changed(names: Iterable[str]) -> str:
+    names = sorted(names)
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return f"{', '.join(names[:_NAMED_MAX])}{more} changed"
+
+
+def match(run: Run, history: History) -> dict[str, StageMatch]:
+    """Return what each stage of `run` may reuse."""
+    matcher = _Matcher(run, history)
+    matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
+    matcher.drop_widened(matches)
+    return matches
+
+
+# --- splits ----------------------------------------------------------------------------------------------------------
+# Splits depend on the slot count, on settings and on neighbouring files. A resumed run therefore keeps the splits of
+# finished tasks, and uses its own only for the bytes in between. Records keep the order that a fresh run would read.
+
+
+def with_layout(file: InputFile, other: InputFile) -> InputFile:
+    """Return a file whose byte ranges stand for the same records as those of `other`."""
+    return replace(file, ranges=other.ranges, text_bytes=other.text_bytes, by_records=other.by_records)
+
+
+def _identity(file: InputFile) -> InputFile:
+    return with_layout(file, InputFile("", 0, 0))
+
+
+def keep_splits(run: Run, history: History) -> tuple[dict[int, InputFile], dict[str, list[list[FileRange]]]]:
+    """Return the splits of each stage that reads any, including those of finished tasks whose files are unchanged.
+
+    The first result maps file indexes to the earlier files whose layout those splits assume.
+    """
+    read = [one.file for split in run.splits for one in split]
+    numbers = {_identity(run.inputs[number]): number for number in read if _has_version(run.inputs[number])}
+    ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
+    find, earlier_finds = _fingerprints(run), {id: _fingerprints(one) for id, one in history.runs.items()}
+    files: dict[int, InputFile] = {}
+    taken: dict[int, list[FileRange]] = {}
+    kept: dict[str, list[list[FileRange]]] = {}
+    for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):
+        attempt = task.record.report.attempt
+        stage = next((one for one in earlier.stages if one.name == attempt.stage and one.reads_splits), None)
+        if stage is None or not task.is_complete:
+            continue
+        source = _source_of(earlier, stage, attempt.partition)
+        now, before = find(stage.name, source), earlier_finds[earlier.run](stage.name, source)
+        old = earlier.splits[stage.first_split + attempt.partition]
+        split = [replace(one, file=numbers.get(_identity(earlier.inputs[one.file]), -1)) for one in old]
+        if (
+            now is None
+            or before is None
+            or now.parts != before.parts
+            or not split
+            or min(one.file for one in split) < 0
+        ):
+            continue
+        wanted = {new.file: earlier.inputs[one.file] for new, one in zip(split, old, strict=True)}
+        is_in_order = [ranks[file] for file in wanted] == list(range(ranks[split[0].file], ranks[split[-1].file] + 1))
+        is_free = not any(_overlapping(one, taken) for one in split)
+        if is_in_order and is_free and all(files.get(number, file) == file for number, file in wanted.items()):
+            files |= wanted
+            kept.setdefault(stage.name, []).append(split)
+            for one in split:
+                insort(taken.setdefault(one.file, []), one, key=_START)
+    roots = [stage for stage in run.stages if stage.reads_splits]
+    return files, {stage.name: _fill(run, stage, kept.get(stage.name, []), taken) for stage in roots}
+
+
+def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[FileRange]:
+    """Return the ranges that overlap `whole`. Those of each file are disjoint and sorted."""
+    ranges = taken.get(whole.file, [])
+    if not whole.length:  # An empty file that is a record.
+        return ranges
+    first = bisect_right(ranges, whole.start, key=lambda one: one.start + one.length)
+    return ranges[first : bisect_left(ranges, whole.start + whole.length, key=_START)]
+
+
+def _fill(
+    run: Run, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
+) -> list[list[FileRange]]:
+    """Return `kept` and the rest of the stage's own splits, in input order."""
+    own = [run.splits[stage.first_split + partition] for partition in range(stage.tasks)]
+    if not kept:
+        return own
+    labelled = [(one, -1 - number) for number, split in enumerate(kept) for one in split]
+    for number, split in enumerate(own):
+        labelled += [(gap, number) for one in split for gap in _gaps(one, taken)]
+    labelled.sort(key=lambda pair: (pair[0].file, pair[0].start))
+    return [[one for one, _ in group] for _, group in groupby(labelled, key=lambda pair: pair[1])]
+
+
+def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileRange]:
+    """Yield the parts of a byte range that are not taken."""
+    start, end = whole.start, whole.start + whole.length
+    overlapping = _overlapping(whole, taken)
+    for one in overlapping:
+        if one.start > start:
+            yield FileRange(whole.file, start, one.start - start)
+        start = one.start + one.length
+    if start < end or not overlapping:
+        yield FileRange(whole.file, start, end - start)

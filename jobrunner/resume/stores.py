@@ -1,0 +1,247 @@
+"""The places that hold finished work: a directory, the directory of another worker, or any fsspec store.
+
+A store has one directory for each lineage, and files are named `LINEAGE/NAME`. All methods raise OSError, which is
+FileNotFoundError for a missing file. Listing a missing directory returns nothing.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from typing import Any
+
+import msgspec
+
+from jobrunner.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
+from jobrunner.resume.records import JOURNAL, FinishedTask, digest, find_task
+from jobrunner.rpc.tls import Certificates, client_context
+from jobrunner.storage.filesystem import open_filesystem
+from jobrunner.storage.urls import is_local, local_path, scheme_of, shown_url
+
+ROUTE = "/finished"  # Where a worker serves its store.
+WORKER = "worker://"
+CHUNK_BYTES = 4 << 20
+LINEAGE = re.compile(r"[0-9a-f]{24}\.[0-9a-f]{20}")
+FILE = re.compile(r"[0-9a-f]{20}(\.[0-9a-z]+){2}")
+
+_CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an underscore.
+_BUCKETS = ("s3", "gs", "abfs")  # These have no directories, and `makedirs` would create a bucket.
+_WORKER_TIMEOUT_S = 10.0
+
+
+def new_id() -> str:
+    """Return the id of a run or lineage. Ids sort by time."""
+    return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(4)}"
+
+
+def started_ms(lineage: str) -> int:
+    """Return the Unix time at which a lineage began."""
+    return int(lineage.partition(".")[2][:12], 16)
+
+
+def scope_of(user: str, output: str | None = None) -> str:
+    """Return the prefix of a user's lineages for one output, or for all outputs."""
+    return digest(user)[:8] + ("" if output is None else f"{digest(user, output)[:16]}.")
+
+
+class Store:
+    """Base class of stores. `url` is accepted by `open_store`."""
+
+    url: str
+
+    def __str__(self) -> str:
+        return shown_url(self.url)
+
+    def names(self, directory: str = "") -> list[str]:
+        """Return the names in a lineage's directory, or at the top of the store."""
+        raise NotImplementedError
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        """Yield the content of a file, or of a byte range of it."""
+        raise NotImplementedError
+
+    def delete(self, lineage: str) -> None:
+        raise NotImplementedError
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        """Write a file durably, in the directory of an existing lineage."""
+        raise NotImplementedError
+
+    def create(self, lineage: str) -> None:
+        """Create a lineage's directory, unless it exists."""
+        raise NotImplementedError
+
+    def lineages(self, scope: str = "") -> list[str]:
+        """Return the lineages with a prefix from `scope_of`, oldest first for each output."""
+        return sorted(name for name in self.names() if name.startswith(scope) and LINEAGE.fullmatch(name))
+
+    def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
+        return b"".join(self.chunks(name, start, length))
+
+    def find(self, lineage: str, run: str, token: int) -> FinishedTask | None:
+        """Return the record of an attempt in a checkpoint, or None if it is missing or damaged."""
+        try:
+            return find_task(self.read(f"{lineage}/{run}.{token}{JOURNAL}"), token)
+        except FileNotFoundError:
+            return None
+
+    def superseded_by(self, lineage: str) -> list[str]:
+        """Return the lineages that are obsolete once a run of this one has committed."""
+        return [name for name in self.lineages(lineage.partition(".")[0]) if name <= lineage]
+
+
+class DirectoryStore(Store):
+    """A store on a local or mounted file system."""
+
+    def __init__(self, path: str) -> None:
+        self.url = path
+
+    def names(self, directory: str = "") -> list[str]:
+        try:
+            return os.listdir(os.path.join(self.url, directory))
+        except FileNotFoundError:
+            return []
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        return file_chunks(os.path.join(self.url, name), start, length)
+
+    def delete(self, lineage: str) -> None:
+        if not remove_tree(path := os.path.join(self.url, lineage)):
+            raise OSError(errno.EIO, "cannot be deleted", path)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        path = os.path.join(self.url, name)
+        with name_in_errors(path):
+            try:
+                with open(path + TEMPORARY, "wb") as file:
+                    file.writelines(chunks)
+                    file.flush()
+                    os.fsync(file.fileno())
+                os.replace(path + TEMPORARY, path)
+            except BaseException:
+                remove_tree(path + TEMPORARY)
+                raise
+            RealFiles(waits=False).sync_dir(os.path.dirname(path))
+
+    def create(self, lineage: str) -> None:
+        os.makedirs(os.path.join(self.url, lineage), exist_ok=True)
+
+
+def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+    """Yield the content of a local file, or of a byte range of it."""
+    with open(path, "rb") as file:
+        file.seek(start)
+        yield from iter(lambda: file.read(CHUNK_BYTES), b"") if length is None else [file.read(length)]
+
+
+class RemoteStore(Store):
+    """A store on any fsspec file system. Its methods also raise SpecError if no library supports the URL."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    @cached_property
+    def _opened(self) -> tuple[Any, str]:
+        return open_filesystem(self.url)
+
+    @contextlib.contextmanager
+    def _at(self, name: str) -> Iterator[tuple[Any, str]]:
+        """Yield the file system and a path in it, and convert the errors of its library."""
+        from jobrunner.storage.object_store import to_os_error
+
+        try:
+            filesystem, root = self._opened
+            yield filesystem, f"{root}/{name}".rstrip("/")
+        except Exception as error:
+            raise to_os_error(error, shown_url(f"{self.url}/{name}")) from error
+
+    def names(self, directory: str = "") -> list[str]:
+        with contextlib.suppress(FileNotFoundError), self._at(directory) as (filesystem, path):
+            filesystem.invalidate_cache()
+            return [name.rstrip("/").rpartition("/")[2] for name in filesystem.ls(path, detail=False)]
+        return []
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        with self._at(name) as (filesystem, path):
+            if name.endswith(JOURNAL):  # Small, so one request is enough.
+                yield bytes(filesystem.cat_file(path))[start:][:length]
+                return
+            with filesystem.open(path, "rb") as file:
+                yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+
+    def delete(self, lineage: str) -> None:
+        with contextlib.suppress(FileNotFoundError), self._at(lineage) as (filesystem, path):
+            filesystem.rm(path, recursive=True)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        with self._at(name) as (filesystem, path), filesystem.open(path, "wb") as file:
+            for chunk in chunks:
+                file.write(chunk)
+
+    def create(self, lineage: str) -> None:
+        if scheme_of(self.url) not in _BUCKETS:
+            with self._at(lineage) as (filesystem, path):
+                filesystem.makedirs(path, exist_ok=True)
+
+
+class WorkerStore(Store):
+    """The store of a worker, which `worker/daemon/http_server.py` serves. Only its own attempts write to it."""
+
+    def __init__(self, address: str, token: str, certificates: Certificates | None) -> None:
+        self.url = WORKER + address
+        self._address, self._token, self._certificates = address, token, certificates
+
+    def __str__(self) -> str:
+        return f"the worker at {self._address}"
+
+    def names(self, directory: str = "") -> list[str]:
+        return msgspec.json.decode(b"".join(self._request("GET", f"?directory={directory}")), type=list[str])
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        return self._request("GET", f"/{name}" + ("" if length is None else f"?start={start}&length={length}"))
+
+    def delete(self, lineage: str) -> None:
+        b"".join(self._request("POST", f"/{lineage}/delete"))
+
+    def find(self, lineage: str, run: str, token: int) -> FinishedTask | None:
+        return find_task(b"".join(self._request("GET", f"/{lineage}?run={run}&attempt={token}")), token)
+
+    def _request(self, method: str, path: str) -> Iterator[bytes]:
+        import http.client  # Slow to import.
+
+        host, _, port = self._address.rpartition(":")
+        where = host.strip("[]"), int(port)
+        connection = (
+            http.client.HTTPConnection(*where, timeout=_WORKER_TIMEOUT_S)
+            if self._certificates is None
+            else http.client.HTTPSConnection(
+                *where, timeout=_WORKER_TIMEOUT_S, context=client_context(self._certificates)
+            )
+        )
+        try:
+            connection.request(method, ROUTE + path, headers={"Authorization": f"Bearer {self._token}"})
+            response = connection.getresponse()
+            if response.status != 200:
+                number = errno.ENOENT if response.status == 404 else errno.EIO
+                raise OSError(number, f"{response.status} {response.reason}", self._address)
+            yield from iter(lambda: response.read(CHUNK_BYTES), b"")
+        except http.client.HTTPException as error:
+            raise OSError(errno.EIO, f"{type(error).__name__}: {error}", self._address) from error
+        finally:
+            connection.close()
+
+
+def open_store(url: str, token: str = "", certificates: Certificates | None = None) -> Store:
+    """Return the store with this `url`, without any I/O. The cluster's token and certificates are for workers."""
+    if url.startswith(WORKER):
+        return WorkerStore(url.removeprefix(WORKER), token, certificates)
+    return DirectoryStore(local_path(url)) if is_local(url) else RemoteStore(url)
+
+
+def checkpoint_store(checkpoint: str) -> Store:
+    """Return the store under the canonical URL of a checkpoint."""
+    return open_store(f"{checkpoint}/{_CHECKPOINT_ROOT}")

@@ -1,0 +1,209 @@
+"""Resuming with real processes: after a typo, Ctrl-C and kill -9, on clusters, and with workers replaced or drained."""
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from jobrunner import open_output
+from jobrunner.testing.local import LocalCluster, wait_until
+
+JOB = """
+import os, time, uuid
+import jobrunner as jr
+
+def wait_at(gate):
+    while os.path.exists(f"{jr.param('home')}/hold-{gate}"):
+        open(f"{jr.param('home')}/waiting", "w").close()
+        time.sleep(0.02)
+        jr.task().progress()
+
+def parse(line):
+    wait_at(line)
+    with open(f"{jr.param('home')}/calls", "a") as calls:
+        calls.write(line + "\\n")
+    jr.counter("lines").add(1)
+    yield int(line) % 2, (int(line), uuid.uuid4().hex)  # A second run of a task would give other output.
+
+def total(key, values):
+    wait_at("reduce")
+    yield key, sum(number for number, _ in values)
+
+job = jr.Job(map=parse, reduce=total)
+only_map = jr.Job(map=parse)
+"""
+FILES = 6
+TOTALS = [(0, 6), (1, 9)]
+
+
+class Home:
+    """A user's directory, with a cache and a temporary directory of its own."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.cache = path, path / "cache/jobrunner/finished"
+        self.env = {**os.environ, "XDG_CACHE_HOME": str(path / "cache"), "TMPDIR": str(path / "tmp")}
+        for name in ("in", "tmp", "results"):
+            (path / name).mkdir()
+        for number in range(FILES):
+            (path / f"in/{number}.txt").write_text(f"{number}\n")
+        (path / "job.py").write_text(JOB)
+
+    def job(self, command: str = "run", target: str = "job.py") -> list[str]:
+        given = f"{command} {target} in --output results/out --set input.split_files_max=1"
+        return [*given.split(), "--param", f"home={self.path}"]
+
+    def start(self, *words: object) -> "subprocess.Popen[str]":
+        argv, pipe = [sys.executable, "-m", "jobrunner", *map(str, words)], subprocess.PIPE
+        return subprocess.Popen(argv, cwd=self.path, env=self.env, stdout=pipe, stderr=pipe, text=True, process_group=0)
+
+    def run(self, *words: object, status: int = 0) -> tuple[str, str]:
+        process = self.start(*words)
+        out, err = process.communicate(timeout=120)
+        assert process.returncode == status, err
+        return out, err
+
+    def edit(self, old: str, new: str) -> None:
+        (self.path / "job.py").write_text((self.path / "job.py").read_text().replace(old, new))
+
+    def hold(self, gate: object) -> Path:
+        (self.path / f"hold-{gate}").touch()
+        return self.path / f"hold-{gate}"
+
+    def wait_at_gate(self) -> None:
+        wait_until((self.path / "waiting").exists, what="a task at the gate")
+
+    @property
+    def calls(self) -> list[int]:
+        return sorted(map(int, (self.path / "calls").read_text().split()))
+
+    @property
+    def totals(self) -> list[tuple[int, int]]:
+        return sorted((int(key), int(value)) for key, value in open_output(self.path / "results/out"))
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    return Home(tmp_path)
+
+
+def command_in(message: str, marker: str) -> list[str]:
+    [line] = [line for line in message.splitlines() if marker in line]
+    return shlex.split(line.partition(marker)[2])[1:]
+
+
+def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home: Home) -> None:
+    home.edit("sum(number", "sun(number")
+    _, err = home.run(*home.job(), "--masters", 1, "--job-id", "0" * 31 + "1", status=1)
+    assert list((home.path / "results").iterdir()) == []
+    assert home.cache.stat().st_mode & 0o777 == 0o700
+    home.edit("sun(number", "sum(number")
+    replay = command_in(err, "to replay it locally: ")
+    assert "NameError" in home.run(*replay, status=1)[1]
+    assert "succeeded" in home.run(*replay, "--code", "job.py")[1]
+    out, err = home.run(*command_in(err, "to resume it: "), "--json")
+    status = json.loads(out)
+    assert f"{FILES} of {FILES} in map" in err and "the reduce function changed" in err
+    assert [stage["reused"] for stage in status["stages"]] == [FILES, 0]
+    assert (home.calls, home.totals, status["counters"]["lines"]) == ([*range(FILES)], TOTALS, FILES)
+    assert list(home.cache.iterdir()) == []
+
+
+@pytest.fixture
+def other_file_system(home: Home) -> Iterator[None]:
+    if not os.access("/dev/shm", os.W_OK) or os.stat("/dev/shm").st_dev == home.path.stat().st_dev:
+        pytest.skip("needs a second file system")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        home.env["TMPDIR"] = directory
+        yield
+
+
+@pytest.mark.parametrize(
+    ("how", "target", "is_tmp_apart"),
+    [
+        ("ctrl-c", "job.py:only_map", False),
+        ("kill-all", "job.py", True),
+        pytest.param("kill", "job.py", False, marks=pytest.mark.extended),
+        pytest.param("kill-all", "job.py:only_map", True, marks=pytest.mark.extended),
+        pytest.param("ctrl-c", "job.py", True, marks=pytest.mark.extended),
+    ],
+)
+def test_stopped_run_resumes_where_it_was(
+    home: Home, request: pytest.FixtureRequest, how: str, target: str, is_tmp_apart: bool
+) -> None:
+    if is_tmp_apart:
+        request.getfixturevalue("other_file_system")
+    words, gate = [*home.job(target=target), "--masters", 1, "--slots", 1], home.hold(4)
+    process = home.start(*words)
+    try:
+        home.wait_at_gate()
+    finally:
+        (os.kill if how == "kill" else os.killpg)(process.pid, signal.SIGINT if how == "ctrl-c" else signal.SIGKILL)
+    _, err = process.communicate(timeout=60)
+    assert how != "ctrl-c" or command_in(err, "to resume it: ") == [*map(str, words), "--resume"]
+    finished = len(home.calls)
+    gate.unlink()
+    _, err = home.run(*words, "--resume")
+    assert finished and f"{finished} of {FILES} in map" in err
+    assert home.calls == [*range(FILES)]
+    assert len(list(open_output(home.path / "results/out"))) == (2 if target == "job.py" else FILES)
+    assert [path.name for path in (home.path / "results").iterdir()] == ["out"]
+
+
+@pytest.fixture
+def cluster(home: Home) -> Iterator[LocalCluster]:
+    with LocalCluster(masters=1, workers=2, slots=1, directory=home.path / ".jobrunner") as made:
+        yield made
+
+
+def test_cluster_reuses_work_from_any_worker_until_gc_or_commit(home: Home, cluster: LocalCluster) -> None:
+    words = [*home.job(), "--dir", cluster.directory]
+    home.edit("sum(number", "sun(number")
+    home.run(*words, status=1)
+    assert "deleted: job " in home.run("gc", "results/out", "--delete")[0]
+    assert "nothing to reuse" in home.run(*words, "--resume", status=1)[1]
+    holder = max(range(2), key=lambda at: len(list(cluster.directory.glob(f"worker-{at}/finished/*/*"))))
+    cluster.client.drain_worker(holder)  # The other worker must fetch its work.
+    home.edit("sun(number", "sum(number")
+    assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume")[1]
+    assert (home.calls, home.totals) == (sorted([*range(FILES)] * 2), TOTALS)
+    wait_until(lambda: not any(cluster.directory.glob(f"worker-{1 - holder}/finished/*")), what="the deletion")
+    assert "nothing to reuse" in home.run(*words, "--resume", "--if-exists", "replace")[1]
+
+
+def test_replacing_every_worker_reruns_no_task_in_the_checkpoint(home: Home, cluster: LocalCluster) -> None:
+    gate = home.hold("reduce")
+    handle = cluster.client.job(home.run(*home.job("submit"), "--checkpoint", "shared")[0].strip())
+    home.wait_at_gate()
+    for number in range(2):
+        cluster.kill_worker(number)
+    wait_until(lambda: all(one.state == "lost" for one in cluster.status().workers), what="the loss of all workers")
+    for number in range(2):
+        shutil.rmtree(cluster.directory / f"worker-{number}")
+    gate.unlink()
+    cluster.start_missing()
+    assert handle.wait(90).counters["lines"] == FILES
+    assert (home.calls, home.totals) == ([*range(FILES)], TOTALS)
+    assert not any(path.is_file() for path in (home.path / "shared").rglob("*"))
+
+
+def test_drained_worker_hands_over_its_map_output(home: Home, cluster: LocalCluster) -> None:
+    gate = home.hold(FILES - 1)
+    cluster.client.drain_worker(1)
+    handle = cluster.client.job(home.run(*home.job("submit"))[0].strip())
+    home.wait_at_gate()
+    wait_until(lambda: cluster.client.drain_worker(0).needed == FILES - 1, what="map output on the draining worker")
+    cluster.client.drain_worker(1, on=False)
+    wait_until(lambda: not cluster.client.drain_worker(0).needed, what="the hand-over")
+    cluster.kill_worker(0)
+    wait_until(lambda: any(one.state == "lost" for one in cluster.status().workers), what="the loss of the worker")
+    gate.unlink()
+    assert handle.wait(90).counters["lines"] == FILES
+    assert (home.calls, home.totals) == ([*range(FILES)], TOTALS)

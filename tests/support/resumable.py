@@ -1,0 +1,161 @@
+"""A project whose job runs in this process, with the real planner, tasks and committer, and keeps finished work."""
+
+import importlib
+import linecache
+import shutil
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import msgspec
+import pytest
+
+from jobrunner import open_output
+from jobrunner.api.resume import KeptWork
+from jobrunner.api.shipping.pickling import snapshot_of
+from jobrunner.api.submission import make_request, prepare
+from jobrunner.commit.registry import committer_for
+from jobrunner.functions.pickling import register_classes
+from jobrunner.ids import AttemptId
+from jobrunner.planner.plan import JobPlan, decode_plan
+from jobrunner.protocol.client import without_phases
+from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
+from jobrunner.resume.stores import DirectoryStore
+from jobrunner.runtime import random_numbers
+from jobrunner.runtime.finished_work import environment_of
+from jobrunner.runtime.job_code import JobCode
+from jobrunner.runtime.replay import LocalAttempts
+from jobrunner.spec import params
+from jobrunner.spec.column_types import merge_schemas
+from jobrunner.spec.load import resolve_settings
+from jobrunner.spec.reuse_counters import reused_counter
+
+
+class Outcome(msgspec.Struct):
+    """The result of a run. `reused` counts tasks by stage."""
+
+    plan: JobPlan
+    reused: dict[str, int] = {}
+    counters: Counter[str] = msgspec.field(default_factory=Counter)
+    error: Exception | None = None
+    files: dict[str, bytes] = {}
+    records: list[Any] = []
+
+
+class _Attempts(LocalAttempts):
+    reports: dict[tuple[str, int], MapDone | OutputDone]  # The last one of each task.
+
+    def run(self, attempt: AttemptId, **options: Any) -> MapDone | OutputDone:
+        done = self.reports[attempt.stage, attempt.partition] = super().run(attempt, **options)
+        params.asked.clear()  # As in a new process.
+        return done
+
+    def run_final_stages(self, plan: JobPlan) -> list[Winner]:
+        """Run each final task, and once more if its schema is narrower than its output's, as the masters would."""
+        schemas, winners = dict[str, str](), dict[int, Winner]()
+        finals = [(stage.name, partition) for stage in plan.stages if stage.final for partition in range(stage.tasks)]
+        for number in range(2):
+            for attempt in (AttemptId(plan.job, *task, number) for task in finals):
+                at = plan.output_partition(attempt)
+                if number and all(file.schema in ("", schemas.get(file.output)) for file in winners[at].files):
+                    continue
+                done = self.run(attempt, schemas=schemas)
+                assert isinstance(done, OutputDone)
+                winners[at] = Winner(at, number, done.token, done.files)
+                for file in done.files:
+                    schemas[file.output] = merge_schemas(schemas.get(file.output, ""), file.schema) or ""
+        return list(winners.values())
+
+
+class Project:
+    """The directory `home`, with `flow.py`, the input `in/` and the store `finished/`."""
+
+    def __init__(self, home: Path) -> None:
+        self.home, self.store = home, DirectoryStore(str(home / "finished"))
+        self._runs = count()
+        for number in range(4):
+            self.write(f"in/{number}.txt", f"a {number}\nb {number + 10}\nc {number + 20}\n")
+
+    def write(self, name: str, text: str) -> None:
+        (self.home / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.home / name).write_text(dedent(text))
+
+    def edit(self, old: str, new: str) -> None:
+        """Replace text in whichever module has it."""
+        [path] = [path for path in self.home.rglob("*.py") if old in path.read_text()]
+        path.write_text(path.read_text().replace(old, new))
+
+    def unload(self) -> None:
+        for name, module in list(sys.modules.items()):
+            if str(vars(module).get("__file__")).startswith(f"{self.home}/"):
+                del sys.modules[name]
+        importlib.invalidate_caches()
+        linecache.clearcache()
+        environment_of.cache_clear()
+        params.asked.clear()
+        random_numbers._generators.clear()
+
+    def plan(self, settings: dict[str, Any] | None = None, *, slots: int = 2, **options: Any) -> tuple[Any, JobPlan]:
+        """Import the job anew, as a new process would, and plan it."""
+        self.unload()
+        job = importlib.import_module("flow").job
+        given = {"output": "out"} | ({} if job.inputs or "items" in options else {"input": "in"}) | options
+        request, resolved = (
+            make_request(job, **given),
+            resolve_settings({"input.split_files_max": 1} | (settings or {})),
+        )
+        built = prepare(job, request, resolved, slots=lambda: slots, kept=lambda *_: KeptWork([self.store]))
+        self._spools = built.spools  # Tasks read piped input from them.
+        return request.applied_to(job), decode_plan(built.blobs[built.submit.plan])
+
+    def run(self, settings: dict[str, Any] | None = None, **options: Any) -> Outcome:
+        """Run the job until a task fails. The output is read and deleted, and the finished work stays."""
+        job, plan = self.plan(settings, **options)
+        snapshot, outcome, home = snapshot_of(job), Outcome(plan), self.home / f"worker-{next(self._runs)}"
+        register_classes(snapshot.classes)
+        home.mkdir()
+        attempts = _Attempts(JobCode(plan, "", snapshot.steps), home)
+        attempts.finished, attempts.reports = (self.store.url,), {}
+        committer = committer_for(plan)
+        committer.write_sentinel()
+        committer.set_up()
+        try:
+            committer.publish(Winners(attempts.run_final_stages(plan), {}))
+            outcome.records = list(open_output("out"))
+            files = (path for path in Path("out").rglob("*") if path.is_file() and path.name != "_SUCCESS")
+            outcome.files = {str(path): path.read_bytes() for path in files}
+        except Exception as error:
+            outcome.error = error
+        committer.clean_up()
+        for directory in (home, "out"):
+            shutil.rmtree(directory, ignore_errors=True)
+        for report in attempts.reports.values():
+            outcome.counters.update(report.counters)
+        outcome.reused = {stage.name: outcome.counters[reused_counter(stage.name)] for stage in plan.stages}
+        return outcome
+
+    def resume(self, settings: dict[str, Any] | None = None, **options: Any) -> Outcome:
+        """Resume the job, and check its output and counters against those of a fresh run."""
+        resumed = self.run(settings, resume=True, **options)
+        assert resumed.error is None, resumed.error
+        fresh = self.run((settings or {}) | {"resume.bytes_max": 0}, **options | {"checkpoint": None})
+        assert resumed.records == fresh.records
+        assert without_phases(resumed.counters) == without_phases(fresh.counters)
+        if [stage.tasks for stage in resumed.plan.stages] == [stage.tasks for stage in fresh.plan.stages]:
+            assert resumed.files == fresh.files
+        return resumed
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    made = Project(tmp_path.resolve())
+    monkeypatch.chdir(made.home)
+    monkeypatch.syspath_prepend(made.home)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # Edits within one second would hit the cached bytecode.
+    yield made
+    made.unload()
+    register_classes([])

@@ -1,0 +1,362 @@
+"""What a resumed run reuses. `Project.resume` also compares each result with that of a fresh run."""
+
+import gzip
+import io
+import os
+from pathlib import Path
+
+import pytest
+
+from jobrunner.errors import CorruptData, SpecError
+from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
+
+# ruff: noqa: F811
+
+FLOW = """
+import os
+import random
+
+import jobrunner as jr
+
+
+def parse(line):
+    key, number = line.split()
+    jr.counter("lines").add(1)
+    yield key, int(number)
+
+
+def total(key, values):
+    yield key, lsit(values)
+
+
+job = jr.Job(map=parse, reduce=total)
+"""
+ALL_MAPS, NO_MAPS = {"map": 4, "reduce": 0}, {"map": 0, "reduce": 0}
+
+
+def fail_in_reduce(project: Project, *edits: str, **options: object) -> None:
+    """Run FLOW, with pairs of old and new text, up to the typo in its reducer. Then fix the typo."""
+    project.write("flow.py", FLOW)
+    for old, new in zip(edits[::2], edits[1::2], strict=True):
+        project.edit(old, new)
+    assert isinstance(project.run(**options).error, NameError)
+    project.edit("lsit", "list")
+
+
+def rejections(outcome: Outcome) -> str:
+    return " ".join(name for name in outcome.counters if name.startswith("jobrunner.rerun."))
+
+
+def test_fixed_reducer_keeps_map_output_and_its_counters(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    fail_in_reduce(project)
+    outcome = project.resume()
+    assert outcome.reused == ALL_MAPS
+    assert outcome.counters["lines"] == 12
+    assert "map: 4 of 4 tasks can be reused" in caplog.text
+    assert "2 must run because the reduce function changed" in caplog.text
+    assert project.resume().reused == {"map": 4, "reduce": 2}
+
+
+def test_nothing_is_reused_unless_asked_for_by_same_user(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    fail_in_reduce(project, user="ann")
+    assert project.run({"resume.bytes_max": 0}, user="ann").reused == NO_MAPS
+    assert project.resume(user="bob").reused == NO_MAPS
+    assert "nothing to reuse" in caplog.text
+    assert project.resume(user="ann").reused == ALL_MAPS
+
+
+def test_changed_input_reruns_its_task_and_all_reduces_even_if_only_order_changed(project: Project) -> None:
+    project.write("in/1.txt", "a 1\na 2\n")
+    fail_in_reduce(project)
+    project.resume()
+    project.write("in/1.txt", "a 2\na 1\n")
+    os.utime("in/1.txt", (1e9, 1e9))
+    assert project.resume().reused == {"map": 3, "reduce": 0}
+
+
+def test_tasks_are_found_by_their_input_when_files_are_added_and_removed(project: Project) -> None:
+    fail_in_reduce(project)
+    project.write("in/+first.txt", "a 100\n")
+    os.unlink("in/2.txt")
+    assert project.resume().reused == {"map": 3, "reduce": 0}
+
+
+@pytest.mark.parametrize(
+    "settings", [{"input.split_bytes": 7}, {"input.split_bytes": 50}, {"input.split_files_max": 3}]
+)
+def test_finished_splits_are_kept_and_the_rest_is_planned_around_them(
+    project: Project, settings: dict[str, int]
+) -> None:
+    project.write("in/2.txt", "".join(f"a {number}\n" for number in range(30)) + "b oops\n" + "c 1\n" * 9)
+    project.write("flow.py", FLOW.replace("lsit", "list"))
+    first = project.run({"input.split_bytes": 40})
+    assert isinstance(first.error, Exception) and first.counters["lines"] > 6
+    project.edit("reduce=total", "reduce=total, on_error='skip'")
+    assert project.resume(settings).reused == {"map": 5, "reduce": 0}
+
+
+def test_packed_split_is_not_kept_around_a_new_file(project: Project) -> None:
+    fail_in_reduce(project, settings={"input.split_files_max": 2})
+    project.write("in/0a.txt", "a 100\n")
+    assert project.resume({"input.split_files_max": 2}).reused == {"map": 1, "reduce": 0}
+
+
+@pytest.mark.parametrize("options", [{}, {"items": [f"a {number}" for number in range(9)]}, {"mappers": 7}])
+def test_another_slot_count_keeps_the_tasks(project: Project, options: dict[str, object]) -> None:
+    Path("in/4.txt.gz").write_bytes(gzip.compress(b"d 1\n" * 50))
+    fail_in_reduce(project, **options)
+    outcome = project.run(resume=True, slots=5, **options)
+    assert outcome.reused == {"map": outcome.plan.stages[0].tasks, "reduce": 0}
+    assert outcome.files == project.run(**options).files
+
+
+@pytest.mark.parametrize(
+    ("params", "reused"),
+    [({"add": 1, "top": 2}, 4), ({"add": 2, "top": 1}, 0), ({"top": 1}, 0), ({"add": 1, "unset": 5}, 0)],
+)
+def test_parameter_reruns_only_the_tasks_that_read_it(project: Project, params: dict[str, int], reused: int) -> None:
+    in_map, in_reduce = "int(number) + jr.param('add', 0) + jr.param('unset', 0)", "lsit(values)[: jr.param('top', 9)]"
+    fail_in_reduce(project, "int(number)", in_map, "lsit(values)", in_reduce, params={"add": 1, "top": 1})
+    assert project.resume(params=params).reused == {"map": reused, "reduce": 0}
+
+
+def test_parameter_that_only_reorders_map_output_reruns_the_reduces(project: Project) -> None:
+    ordered = "yield from [(key, 1), (key, 2)][:: jr.param('step', 1)]"
+    fail_in_reduce(project, "yield key, int(number)", ordered)
+    project.resume()
+    assert project.resume(params={"step": -1}).reused == NO_MAPS
+
+
+def test_environment_variable_and_package_version_are_compared(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(project.home / "libraries")
+    Path("libraries/tokenizer-1.0.dist-info").mkdir(parents=True)
+    fail_in_reduce(project, "int(number)", "int(number) + int(os.environ.get('FLOW_ADD', 0))")
+    Path("libraries/new-1.0.dist-info").mkdir()
+    monkeypatch.setenv("UNRELATED", "1")
+    assert project.resume().reused == ALL_MAPS
+    monkeypatch.setenv("FLOW_ADD", "1")
+    assert "map environment variable FLOW_ADD changed" in rejections(project.resume())
+    os.rename("libraries/tokenizer-1.0.dist-info", "libraries/tokenizer-1.1.dist-info")
+    assert "map package tokenizer changed" in rejections(project.resume())
+
+
+def test_random_numbers_are_reused_unless_the_seed_changes(project: Project) -> None:
+    fail_in_reduce(project, "int(number)", "random.random()")
+    assert project.run(resume=True).reused == ALL_MAPS
+    fail_in_reduce(project, "int(number)", "random.random()", "\njob =", "\n_ = random.seed(1)\njob =")
+    assert project.resume().reused == ALL_MAPS
+    project.edit("seed(1)", "seed(2)")
+    assert project.resume().reused == NO_MAPS
+
+
+def test_task_that_read_its_number_reruns_under_another(project: Project) -> None:
+    fail_in_reduce(project, "int(number)", "jr.task().partition")
+    project.write("in/1a.txt", "a 100\n")
+    assert project.resume().reused == {"map": 2, "reduce": 0}
+
+
+CLASSES = """
+import dataclasses
+
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+
+@dataclasses.dataclass
+class Other:
+    y: int
+
+
+def parse(line):"""
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "Other(1)"), ("Other(1)", "")])
+def test_rows_keep_their_classes_when_the_reducer_gains_or_loses_one(project: Project, before: str, after: str) -> None:
+    """Rows refer to classes by number, and old and new rows are unpickled together."""
+    edits = "def parse(line):", CLASSES, "int(number)", "[Point(int(number)), [Point(0)] * 2]"
+    fail_in_reduce(
+        project, *edits, "    yield key, lsit(values)", f"    {before or 'pass'}\n    yield key, repr(lsit(values))"
+    )
+    project.edit(f"    {before or 'pass'}\n", f"    {after or 'pass'}\n")
+    project.write("in/1a.txt", "a 100\n")
+    assert project.resume().reused == ALL_MAPS
+
+
+@pytest.mark.parametrize("reduce", [True, False])
+@pytest.mark.parametrize("damage", ["flip", "truncate", "delete", "record"])
+def test_damaged_work_is_not_reused(project: Project, damage: str, reduce: bool) -> None:
+    project.write("flow.py", FLOW if reduce else FLOW.replace(", reduce=total", ""))
+    project.run()
+    project.edit("lsit", "list")
+    path = max(Path("finished").glob("*/*.jsonl" if damage == "record" else "*/*.0"))
+    data = bytearray(path.read_bytes())
+    data[-12 if damage == "record" else 10] ^= 1
+    path.unlink()
+    if damage != "delete":
+        path.write_bytes(data[:8] if damage == "truncate" else data)
+    assert project.resume().reused["map"] == 3
+
+
+def test_parts_of_map_only_job_are_renumbered_and_bad_records_count_once(project: Project) -> None:
+    project.write(
+        "flow.py", FLOW.replace("reduce=total", "on_error='keep'").replace("    jr.c", "    stop(key)\n    jr.c")
+    )
+    project.edit("def parse", "def stop(key):\n    if key == 'stop':\n        raise jr.Fatal('stop')\n\n\ndef parse")
+    project.write("in/1.txt", "a 1\nb oops\n")
+    project.write("in/2.txt", "")
+    project.write("in/3.txt", "stop 1\n")
+    assert project.run().error is not None
+    assert sorted(path.name for path in project.home.glob("*out*")) == []
+    project.write("in/3.txt", "go 1\n")
+    project.write("in/+first.txt", "a 100\n")
+    outcome = project.resume()
+    assert (outcome.reused, outcome.counters["input.bad_records"]) == ({"map": 2}, 1)
+    assert "out/_bad_records/part-00002.jsonl" in outcome.files
+    project.edit("'keep'", "'skip'")
+    assert project.resume().reused == {"map": 3}
+
+
+def test_bad_records_of_reused_maps_reach_the_output(project: Project) -> None:
+    project.write("in/1.txt", "a 1\nb oops\n")
+    fail_in_reduce(project, "reduce=total", "reduce=total, on_error='keep'")
+    outcome = project.resume()
+    assert outcome.reused == ALL_MAPS and b"oops" in outcome.files["out/_bad_records/part-00000.jsonl"]
+
+
+def test_total_order_keeps_its_cut_points(project: Project) -> None:
+    fail_in_reduce(project, "reduce=total", "reduce=total, partition=jr.TotalOrder()")
+    project.write("in/4.txt", "".join(f"z{number} 1\n" for number in range(50)))
+    outcome = project.run(resume=True)
+    assert outcome.reused == ALL_MAPS and outcome.records == sorted(outcome.records) == project.run().records
+
+
+GRAPH = """
+from jobrunner.api.graph import GraphBuilder
+from jobrunner.functions.context import broadcast
+
+
+def left(line):
+    yield line[0], line
+
+
+def right(line):
+    yield line[0], line.upper()
+
+
+def join(key, values):
+    yield key, [*values, len(list(broadcast("small")))]
+
+
+def last(pair):
+    yield pair[0], pair[1][:5]
+
+
+graph = GraphBuilder()
+small = graph.read("small", "in/0.txt", left)
+joined = graph.reduce("join", join, graph.read("a", "in", left), graph.read("b", "in", right), broadcasts=[small])
+graph.write(graph.map("last", last, joined))
+job = graph.build()
+"""
+
+
+def test_change_in_a_graph_reruns_its_descendants_only(project: Project) -> None:
+    project.write("flow.py", GRAPH)
+    assert project.run().error is None
+    project.edit("[:5]", "[:6]")
+    assert project.resume().reused == {"small": 1, "a": 4, "b": 4, "join": 2, "last": 0}
+    project.edit("upper", "title")
+    assert project.resume({"input.split_files_max": 9}).reused == {"small": 1, "a": 4, "b": 0, "join": 0, "last": 0}
+
+
+@pytest.mark.parametrize("checkpoint", ["shared", "memory://checkpoints/resume"])
+def test_checkpoint_alone_suffices_and_holds_no_parameter(project: Project, checkpoint: str) -> None:
+    options = {"checkpoint": checkpoint, "params": {"password": "hunter2"}, "user": str(project.home)[-40:]}
+    fail_in_reduce(project, settings={"resume.bytes_max": 0}, **options)
+    assert not project.store.lineages()
+    assert not any(b"hunter2" in path.read_bytes() for path in Path("shared").rglob("*.jsonl"))
+    assert project.resume(**options).reused == ALL_MAPS
+
+
+def test_unusable_checkpoint_is_an_error(project: Project) -> None:
+    fail_in_reduce(project, checkpoint="shared", settings={"resume.bytes_max": 0})
+    for path in Path("shared").rglob("*.jsonl"):
+        path.write_bytes(b"damaged")
+    with pytest.raises(CorruptData, match="unreadable"):
+        project.plan(resume=True, checkpoint="shared")
+    for options, problem in (({}, "cannot write"), ({"resume": True}, "cannot read")):
+        with pytest.raises(SpecError, match=f"checkpoint: {problem}"):
+            project.plan(checkpoint="flow.py/below", **options)
+    with pytest.raises(SpecError, match="outside the output"):
+        project.plan(checkpoint="out/kept")
+
+
+ROWS = """
+import jobrunner as jr
+
+
+def parse(line):
+    key, number = line.split()
+    jr.named_output("seen").write({"key": key, "line": line})
+    yield {"key": key, "number": eval(number)}
+
+
+job = jr.Job(map=parse, output_format=jr.Parquet(partition_by="key"), outputs={"seen": jr.Parquet()})
+"""
+
+
+def test_partitions_and_named_outputs_are_renumbered(project: Project) -> None:
+    project.write("flow.py", ROWS)
+    project.write("in/3.txt", "a oops\n")
+    assert project.run().error is not None
+    project.write("in/3.txt", "a 3\n")
+    assert project.resume().reused == {"map": 3}
+    project.write("in/+first.txt", "part-00000 100\n")
+    outcome = project.resume()
+    assert "out/main/key=c/part-00003.parquet" in outcome.files and "out/seen/part-00004.parquet" in outcome.files
+    os.rename("in/+first.txt", "in/last.txt")
+    assert project.resume().reused == {"map": 4}
+
+
+def test_schema_is_widened_by_a_new_task_and_narrowed_again_without_it(project: Project) -> None:
+    project.write("flow.py", ROWS)
+    project.run()
+    project.write("in/2.txt", "a 0.5\n")
+    assert {type(row["number"]) for row in project.resume().records} == {float}
+    os.unlink("in/2.txt")
+    assert {type(row["number"]) for row in project.resume().records} == {int}
+
+
+def test_named_output_of_reused_maps_is_written_once_in_its_current_format(project: Project) -> None:
+    write = "    jr.named_output('seen').write({'line': line})\n    yield key, int"
+    fail_in_reduce(project, "    yield key, int", write, "reduce=total", "reduce=total, outputs={'seen': 'csv'}")
+    assert project.resume().reused == {"map": 4, "reduce": 0, "map.named": 0}
+    assert project.resume().reused == {"map": 4, "reduce": 2, "map.named": 2}
+    project.edit("'csv'", "'jsonl'")
+    assert project.resume().reused == {"map": 4, "reduce": 0, "map.named": 0}
+    project.write("in/+first.txt", "a 100\n")  # A task's number selects the part that gets its rows.
+    assert project.resume().reused == {"map": 0, "reduce": 0, "map.named": 0}
+
+
+def test_piped_input_is_compared_by_content(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(data: bytes) -> Outcome:
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
+        return project.run(input="-", resume=True)
+
+    project.write("flow.py", FLOW.replace("lsit", "list"))
+    assert [run(data).reused["map"] for data in (b"a 1\n", b"a 1\n", b"a 2\n")] == [0, 1, 0]
+
+
+def test_parts_of_a_table_are_reused(project: Project) -> None:
+    pytest.importorskip("deltalake")
+    rows = ROWS.replace('Parquet(partition_by="key"), outputs={"seen": jr.Parquet()}', 'Delta(partition_by="key")')
+    project.write("flow.py", rows.replace('jr.named_output("seen").write', "str"))
+    project.write("in/3.txt", "a oops\n")
+    assert project.run().error is not None
+    project.write("in/3.txt", "a 3\n")
+    outcome = project.run(resume=True)
+    assert (outcome.error, outcome.reused) == (None, {"map": 3})
+    assert sorted(row["number"] for row in outcome.records) == [0, 1, 2, 3, 10, 11, 12, 20, 21, 22]
