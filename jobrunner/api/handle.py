@@ -294,8 +294,13 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
     return result
 
 
-def resume_note(command: str) -> str:
-    """Return how to resume a job, given the command that submitted it as `status` shows it."""
+def add_resume_note(error: BaseException, command: str = "") -> None:
+    """Note how to resume a job, given the command that submitted it as `status` shows it."""
+    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):  # They have no --resume.
+        error.add_note(_resume_note(command))
+
+
+def _resume_note(command: str) -> str:
     if not command.startswith("jobrunner "):
         return "to reuse its finished tasks, run it again with resume=True"
     if command.endswith("..."):
@@ -331,7 +336,7 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
     if reason.attempt is not None and ran_user_code(status, reason.attempt):
         error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}")
     if is_resumable:
-        error.add_note(resume_note(""))
+        add_resume_note(error)
     if reason.traceback:
         error.__cause__ = WorkerTraceback(reason.traceback)
         # IPython calls this hook instead of printing jobrunner's internal frames.

@@ -18,7 +18,7 @@ import msgspec
 
 from jobrunner.api.client import Client
 from jobrunner.api.definition import JobDefinition
-from jobrunner.api.handle import ENDED, JobHandle, JobResult, result_for_python, resume_note
+from jobrunner.api.handle import ENDED, JobHandle, JobResult, add_resume_note, result_for_python
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.formats.registry import is_table
@@ -197,7 +197,7 @@ def run_embedded(
         return EmbeddedEnd(status, cluster.directory, _is_resumable(cluster, built))
     except KeyboardInterrupt as interrupt:
         if _is_resumable(cluster, built) and _TOO_LATE not in str(interrupt):
-            interrupt.add_note(resume_note(built.submit.command))
+            add_resume_note(interrupt, built.submit.command)
         raise
     except (JobrunnerError, CancelledError) as error:
         if cluster.is_deleted:

@@ -361,7 +361,7 @@ def _conclude(
 
     `end` is the outcome on a job cluster; `where` identifies a long-running cluster.
     """
-    from jobrunner.api.handle import ran_user_code, result_of, resume_note, reuse_report
+    from jobrunner.api.handle import add_resume_note, ran_user_code, result_of, reuse_report
     from jobrunner.cli.display import print_result, reading_hint
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
@@ -385,7 +385,7 @@ def _conclude(
             options = ClusterOptions(directory=kept) if kept else where or ClusterOptions()
             error.add_note(f"to replay it locally: jobrunner replay {status.error.attempt}{options.arguments()}")
         if end is None or end.is_resumable:
-            error.add_note(resume_note(status.command))
+            add_resume_note(error, status.command)
         if kept:
             error.add_note(f"the logs of masters and workers are kept in {kept}")
         raise

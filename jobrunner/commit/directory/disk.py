@@ -61,13 +61,13 @@ class FileSink:
     def __init__(self, descriptor: int, path: str | None = None) -> None:
         """Wrap a descriptor. `path` appears in errors, so that users can tell which disk is full."""
         self._descriptor = descriptor
-        self._path = path
+        self.path = path
         self._written = self._sync_begun = 0  # In bytes.
         self._thread: ThreadPoolExecutor | None = None
         self._last_sync: Future[None] | None = None  # The most recent background sync.
 
     def write(self, data: memoryview) -> None:
-        with name_in_errors(self._path):
+        with name_in_errors(self.path):
             write_all(self._descriptor, data)
         self._written += len(data)
         is_due = self._written - self._sync_begun >= AHEAD_BYTES
@@ -77,7 +77,7 @@ class FileSink:
             self._last_sync, self._sync_begun = self._thread.submit(os.fsync, self._descriptor), self._written
 
     def sync(self) -> None:
-        with name_in_errors(self._path):
+        with name_in_errors(self.path):
             self._wait_for_thread()
             os.fsync(self._descriptor)
 

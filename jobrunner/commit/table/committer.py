@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal, Self
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.disk import FileSink
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of
 from jobrunner.commit.object_store.paths import ROOT
@@ -171,7 +172,8 @@ class TableAttempt:
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
         assert not self._is_sealed and output == MAIN_OUTPUT, output
         path = self._job.data_path(file_name, self._token)
-        self._writers[path] = OutputWriter(self._job.directory.open_new(path), file_name)
+        sink = self._job.directory.open_new(path)
+        self._writers[path] = OutputWriter(sink, file_name, (sink.path or "") if isinstance(sink, FileSink) else "")
         return self._writers[path]
 
     def seal(self) -> list[OutputFile]:

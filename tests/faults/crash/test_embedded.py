@@ -157,6 +157,6 @@ def kill_a_run(directory: Path, tmp: Path) -> set[Path]:
 
 def gc(tmp: Path, *words: str) -> str:
     return subprocess.run(
-        [sys.executable, "-m", "jobrunner", "gc", *words],
-        env={**os.environ, "TMPDIR": str(tmp)}, capture_output=True, text=True, check=True,
+        [sys.executable, "-m", "jobrunner", "gc", *words], capture_output=True, text=True, check=True,
+        env={**os.environ, "TMPDIR": str(tmp), "XDG_CACHE_HOME": f"{tmp}-cache"},  # It also deletes finished work.
     ).stdout  # fmt: skip

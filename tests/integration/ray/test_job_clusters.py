@@ -71,6 +71,23 @@ def test_cluster_ends_with_its_driver_and_tasks_get_its_runtime_env(nodes: Nodes
     assert next(home.glob("started/0-*")).read_text() == "shipped hello"
 
 
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_new_cluster_resumes_from_the_checkpoint_of_a_killed_driver(nodes: Nodes, home: Path) -> None:
+    options = {"init": {"address": nodes.address}, "masters": 1, "workers": 1, "checkpoint": str(home / "kept")}
+    with subprocess.Popen(driver(home, slots=1, **options), cwd=home / "work") as killed:
+        try:
+            pids = waiting_task(home, lambda: killed.poll() is not None) + processes_of(home)
+        finally:
+            killed.kill()
+    wait_until_clean(home, pids)
+    shutil.rmtree(home / "started")
+    (home / "go").touch()
+    subprocess.run(driver(home, slots=1, resume=True, **options), cwd=home / "work", check=True, timeout=COMMAND_S)
+    assert [path.name[0] for path in home.glob("started/*")] == ["2"]
+    assert len(list(open_output(home / "out"))) == 1
+
+
 class SmallRay:
     """A Ray with two CPUs and a job server, which needs packages that the other tests should not have to import."""
 
