@@ -375,12 +375,6 @@ def initial_environment() -> dict[str, str]:
     return {name: value for name, _, value in (entry.partition("=") for entry in entries if entry)}
 
 
-def loaded_library(name: str) -> str | None:
-    """Return the path of a loaded shared library, such as "libhdfs". The fallback always returns None."""
-    lines = Path("/proc/self/maps").read_text().splitlines() if LINUX else []
-    return next((line[line.index("/") :] for line in lines if f"/{name}.so" in line), None)
-
-
 # --- memory -----------------------------------------------------------------------------------------------------------
 
 

@@ -10,6 +10,7 @@ import pytest
 
 # Tests in these directories share one cluster.
 _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
+_ON_HDFS = ("test_committers.py", "test_hdfs.py")  # These share one JVM.
 _SIMULATION = Path(__file__).parent / "simulation"
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 
@@ -38,7 +39,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
         if _SIMULATION in item.path.parents:
             group = _SIMULATION
-        item.add_marker(pytest.mark.xdist_group(str(group)))
+        item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
+
+
+@pytest.fixture(scope="session")
+def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    """A real HDFS cluster, which takes several seconds to start."""
+    from tests.support.stores.mini_hdfs import mini_hdfs
+
+    with mini_hdfs(tmp_path_factory.mktemp("hdfs")) as cluster:
+        yield cluster
 
 
 @pytest.hookimpl(wrapper=True)

@@ -159,7 +159,6 @@ class Output(msgspec.Struct, frozen=True):
         "007" stays "007". `options`, such as `schema`, are passed to pyarrow.dataset.dataset.
         """
         import pyarrow.dataset
-        from fsspec.core import url_to_fs
 
         parts = [part for part in self.parts if part.records]  # An empty part may have no columns.
         columns = self.manifest.columns_of(self.name)
@@ -168,7 +167,7 @@ class Output(msgspec.Struct, frozen=True):
         if not parts:
             names = ("key", "value") if columns is None else columns
             return pyarrow.dataset.dataset(pyarrow.table({name: pyarrow.array([], "string") for name in names}))
-        filesystem, root = url_to_fs(self.url if not is_local(self.url) else f"file://{self.url}")
+        filesystem, root = open_filesystem(self.url if not is_local(self.url) else f"file://{self.url}")
         if compression_of(parts[0].name) and not self.path(parts[0]).endswith(".gz"):
             filesystem = _decompressing(filesystem, parts[0].name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]

@@ -6,7 +6,8 @@
     http_files            reading from web servers
     compression           streaming codecs
     partition_columns     Hive-style columns from directory names
-    locations             data locality, using `mounts` and `libhdfs`
+    locations             data locality, using `mounts` and WebHDFS
+    native_hdfs           the file system of hdfs:// URLs
     object_store, hdfs    the operations that output committers need; `s3` and `gcs` specialize the former
     capabilities          opening an object store and probing its capabilities
 

@@ -20,17 +20,19 @@ from typing import Any, BinaryIO, cast
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
-from jobrunner.storage.urls import is_http, is_local, local_path, scheme_of, server_of, shown_url
+from jobrunner.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
 
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
+_HDFS = ("hdfs", "viewfs")
 FILE_SERVERS = ("ftp", *_SFTP)
 
 # These loggers print tracebacks of errors that are raised anyway.
 _SILENCED_LOGGERS = ("adlfs", "aiobotocore", "botocore", "fsspec", "gcsfs", "s3fs")
 _HEADER_LOGGER = "azure.core.pipeline.policies.http_logging_policy"  # Logs every header of every request.
-_EXTRAS = {"s3": "s3", "gs": "gcs", "hdfs": "hdfs", "webhdfs": "hdfs", "abfs": "azure", "sftp": "sftp", "ssh": "sftp"}
-_LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "pyarrow.fs", "abfs": "adlfs"}
+_EXTRAS = {"s3": "s3", "gs": "gcs", "abfs": "azure", "sftp": "sftp", "ssh": "sftp"}
+_EXTRAS |= dict.fromkeys((*_HDFS, "webhdfs"), "hdfs")
+_LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "jobrunner.storage.native_hdfs", "abfs": "adlfs"}
 
 
 def is_file_server(url: str) -> bool:
@@ -63,12 +65,19 @@ def open_filesystem(url: str) -> tuple[Any, str]:
     if logging.getLogger(_HEADER_LOGGER).level == logging.NOTSET:
         logging.getLogger(_HEADER_LOGGER).setLevel(logging.WARNING)
     try:
+        if scheme_of(url) in _HDFS:
+            from jobrunner.storage.native_hdfs import NativeHdfs
+
+            server = server_of(plain_url(url))
+            return NativeHdfs(server), plain_url(url).removeprefix(server) or "/"
         is_sftp = scheme_of(url) in _SFTP
         filesystem, path = _open_sftp(url) if is_sftp else url_to_fs(url, use_listings_cache=False)
     except ImportError as error:
         raise SpecError(f"{shown_url(url)}: {_how_to_install(scheme_of(url), error)}", url=shown_url(url)) from error
     except ValueError as error:
         raise SpecError(f"{shown_url(url)}: {shown_url(str(error))}", url=shown_url(url)) from error
+    if scheme_of(url) == "webhdfs":  # fsspec drops everything from a # or ?, which would name another path.
+        path = url.removeprefix(server_of(url))
     if scheme_of(url) == "gs":
         filesystem = without_grpc(filesystem)
     return filesystem, path
@@ -158,9 +167,7 @@ def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
         from jobrunner.storage import http_files
 
         return http_files.read_range(filesystem, path, start=start, end=end)
-    # With start=0, fsspec's pyarrow wrapper opens a non-seekable stream and then seeks on it.
-    options = {"seekable": True} if getattr(filesystem, "protocol", "") == "hdfs" else {}
-    return bytes(filesystem.cat_file(path, start=start, end=end, **options))
+    return bytes(filesystem.cat_file(path, start=start, end=end))
 
 
 def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:

@@ -1,7 +1,7 @@
 """HDFS and WebHDFS, which rename a directory atomically.
 
-    hdfs://     libhdfs, through pyarrow      renaming onto an existing directory moves the source into it
-    webhdfs://  HTTP to a NameNode or HttpFS  `renameoptions=NONE` forbids that, but HttpFS ignores the option
+    hdfs://     RPC to a NameNode             renaming onto an existing directory fails
+    webhdfs://  HTTP to a NameNode or HttpFS  likewise, but HttpFS ignores that option and moves the source into it
 
 The response to a rename cannot be trusted: WebHDFS reports failure with status 200, a proxy may drop the response to a
 successful rename, and some servers report success without doing anything. `rename_and_check` therefore verifies the
@@ -65,8 +65,8 @@ class Tree(Protocol):
         """Delete a file or, recursively, a directory. Does nothing if it does not exist."""
         ...
 
-    def delete_empty(self, path: str) -> bool:
-        """Delete a directory non-recursively, failing if it is not empty. Return False if that is unsupported."""
+    def delete_empty(self, path: str) -> None:
+        """Delete a directory non-recursively, failing if it is not empty."""
         ...
 
 
@@ -142,14 +142,14 @@ class FsspecTree:
         except Exception as error:
             raise to_os_error(error, path) from error
 
-    def delete_empty(self, path: str) -> bool:
-        if not self._is_web:  # pyarrow can only delete directories recursively.
-            return False
+    def delete_empty(self, path: str) -> None:
         try:
-            call_webhdfs(self._filesystem, "DELETE", path, method="delete", recursive="false")
+            if self._is_web:
+                call_webhdfs(self._filesystem, "DELETE", path, method="delete", recursive="false")
+            else:
+                self._filesystem.rmdir(path)
         except Exception as error:
             raise to_os_error(error, path) from error
-        return True
 
 
 def open_tree(url: str) -> tuple[Tree, str]:

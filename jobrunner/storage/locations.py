@@ -8,11 +8,13 @@
 Locations are only an optimization, so it is not an error if a store does not report them.
 """
 
+import getpass
 import logging
+import os
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from functools import partial
 from heapq import nlargest
 from typing import Any
 
@@ -26,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 _SERVED = frozenset({"nfs", "nfs4", "cifs", "smb3"})
 _FILES_MAX = 10_000  # Only this many of the largest files per HDFS are located; each costs a NameNode request.
+_CONNECT_S = 2.0
 _REQUESTS_MAX = 16  # Concurrent requests.
 
 
@@ -59,24 +62,31 @@ def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int
     """Yield the blocks of files on one HDFS cluster, stopping at the first failed request."""
     largest = nlargest(_FILES_MAX, files, key=lambda index: files[index].bytes)
     try:
-        with _connect(root) as blocks_of, ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+        blocks_of = partial(_web_blocks, _open_web(root))
+        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             paths = (files[index].url.removeprefix(root) for index in largest)
             yield from zip(largest, pool.map(blocks_of, paths), strict=True)
     except Exception as error:  # Each library has its own exception types.
         logger.warning("%s", shown_url(f"input {root}: block locations unavailable, so maps run on any host: {error}"))
 
 
-@contextmanager
-def _connect(root: str) -> Iterator[Callable[[str], list[Extent]]]:
-    """Connect and yield a function that returns the blocks of a path."""
+def _open_web(root: str) -> Any:
+    """Return the WebHDFS file system of a cluster's active NameNode, because hdfs-native reports no block locations."""
     filesystem, _ = open_filesystem(f"{root}/")
     if scheme_of(root) == "webhdfs":
-        yield lambda path: _web_blocks(filesystem, path)
-    else:
-        from jobrunner.storage.libhdfs import connect_libhdfs
-
-        with connect_libhdfs(filesystem.storage_options) as blocks_of:
-            yield blocks_of
+        return filesystem
+    user, problems = os.environ.get("HADOOP_USER_NAME") or getpass.getuser(), []
+    for address in filesystem.web_addresses():
+        host, _, port = address.rpartition(":")
+        try:
+            socket.create_connection((host, int(port)), _CONNECT_S).close()  # fsspec's requests have no timeout.
+            web, _ = open_filesystem(f"webhdfs://{user}@{address}/")
+            web.info("/")  # A standby NameNode refuses this.
+        except Exception as error:
+            problems.append(f"WebHDFS at {address}: {error}")
+        else:
+            return web
+    raise OSError("; ".join(problems))
 
 
 def _web_blocks(filesystem: Any, path: str) -> list[Extent]:

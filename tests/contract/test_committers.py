@@ -29,7 +29,6 @@ from jobrunner.storage import capabilities
 from tests.contract.ledger import LedgerCommitter
 from tests.support.commit_fixtures import make_plan
 from tests.support.stores.fakes import FakeStore
-from tests.support.stores.hdfs_server import webhdfs
 
 ROOT = Path(__file__).resolve().parents[2]
 Install = Callable[..., Path]
@@ -52,13 +51,6 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install
 
     yield install
     registry._plugins.cache_clear()
-
-
-@pytest.fixture(scope="module")
-def hdfs() -> Iterator[str]:
-    with webhdfs() as (host, tree):
-        tree.make("/results")
-        yield f"{host}/results"
 
 
 def mount(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,7 +139,7 @@ def output(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     name = request.param
     install(ledger="tests.contract.ledger:LedgerCommitter")
     if name == "rename":
-        return Output(name, f"{request.getfixturevalue('hdfs')}/{tmp_path.name}")
+        return Output(name, f"{request.getfixturevalue('hdfs').urls['hdfs']}/contract/{tmp_path.name}")
     if name in ("multipart", "move", "manifest"):
         mount(FakeStore(name), monkeypatch)
         return Output(name, "fake://bucket/out")

@@ -26,7 +26,6 @@ LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last alternati
 LINUX_ALLOWED = {
     "cluster/embedded.py": {"fork"},  # These two fork only in processes that `system.start_process` has started.
     "worker/process/forkserver.py": {"fork"},
-    "storage/libhdfs.py": {"ctypes"},  # It calls libhdfs, not glibc.
 }
 
 

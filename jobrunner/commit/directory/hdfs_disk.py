@@ -125,8 +125,9 @@ class RenameDisk:
         entry = self._tree.info(target)
         if entry is None or self._tree.info(source) is None:
             return
-        if not (entry.is_directory and not self._tree.list(target) and self._tree.delete_empty(target)):
+        if not entry.is_directory or self._tree.list(target):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
+        self._tree.delete_empty(target)
 
 
 def rename_over_empty(tree: Tree, source: str, target: str) -> RenameResult:
@@ -135,10 +136,12 @@ def rename_over_empty(tree: Tree, source: str, target: str) -> RenameResult:
     if result is not RenameResult.OCCUPIED:
         return result
     try:
-        is_free = not tree.list(target) and tree.delete_empty(target)
+        if tree.list(target):
+            return result
+        tree.delete_empty(target)
     except OSError:
         return result
-    return rename_and_check(tree, source, target) if is_free else result
+    return rename_and_check(tree, source, target)
 
 
 class TreeSink:

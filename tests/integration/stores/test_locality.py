@@ -8,18 +8,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from fsspec.implementations.arrow import ArrowFSWrapper
-from pyarrow.fs import PyFileSystem
 
 from jobrunner import Job, Sum
 from jobrunner.api.submission import make_request, prepare, send
 from jobrunner.spec.load import resolve_settings
 from jobrunner.storage import mounts
-from jobrunner.storage.filesystem import RangedFile
-from jobrunner.storage.listing import list_inputs
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.stores.hdfs_server import BLOCK_BYTES, ArrowHandler, webhdfs
-from tests.support.stores.trees import MovesInside
+from tests.support.stores.hdfs_server import BLOCK_BYTES, webhdfs
 
 UNSHARE = ["unshare", "--map-root-user", "--uts", "--mount", "sh", "-c"]
 LINE_BYTES = 8
@@ -78,34 +73,3 @@ def test_maps_run_on_datanodes_of_their_blocks(cluster: LocalCluster, tmp_path: 
             file.write(TEXT)
         wanted = {f"block {number} on d{1 - number % 2}" for number in range(4)}
         assert run(cluster, f"{url}/in", tmp_path / "out") == (wanted, 4)
-
-
-def test_file_is_read_from_first_byte_through_pyarrow() -> None:
-    """Otherwise the first map of every hdfs:// file would fail."""
-    tree = MovesInside()
-    with tree.write("/a.txt") as file:
-        file.write(TEXT)
-    hdfs = type("Hdfs", (ArrowFSWrapper,), {"protocol": "hdfs"})(PyFileSystem(ArrowHandler(tree)))
-    with RangedFile(hdfs, "/a.txt", len(TEXT)) as ranged:
-        assert ranged.read(LINE_BYTES) == TEXT[:LINE_BYTES]
-
-
-def test_listed_file_keeps_namenode_of_its_input() -> None:
-    """Otherwise workers would resolve the file against the default file system, if any."""
-    with webhdfs() as (url, tree):
-        tree.make("/in")
-        tree.write("/in/a.txt").close()
-        assert [file.url for file in list_inputs([f"{url}/in"]).files] == [f"{url}/in/a.txt"]
-
-
-def test_tiny_webhdfs_job_records_mtime_and_may_run_anywhere(tmp_path: Path) -> None:
-    """Without the mtime, a file rewritten with the same size would go undetected."""
-    with webhdfs() as (url, tree):
-        tree.make("/in")
-        with tree.write("/in/a.txt") as file:
-            file.write(TEXT[:LINE_BYTES])
-        job = Job(map=str.split, reduce=Sum())
-        request = make_request(job, input=f"{url}/in", output=tmp_path / "out")
-        built = prepare(job, request, resolve_settings({}), slots=lambda: 4)
-    assert built.plan.inputs[0].mtime_ns == 1_700_000_000 * 10**9
-    assert not built.submit.stages[0].locations

@@ -7,15 +7,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.commit.reader import open_output, verify_output
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
-from tests.support.crash_jobs import wordcount
 from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on
-from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.servers import StoreServer
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
@@ -108,17 +105,6 @@ def test_refused_publication_is_withdrawn_despite_crashes(torn: Testbed) -> None
     assert status.state == JobState.FAILED and status.error is not None and "_SUCCESS" in status.error.message
     assert torn.store.list_files(path) == [f"{path}/_SUCCESS"] and torn.store.uploads(path) == []
     assert torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
-
-
-def test_job_publishes_on_hdfs_by_rename(torn: Testbed) -> None:
-    """Workers need only the URL, and a directory listing shows all or nothing."""
-    with webhdfs() as (host, tree):
-        status = torn.cluster.client.submit(
-            wordcount, input=["s3://test/words"], output=f"{host}/results/out", reducers=3
-        ).ended(120, cleanup=True)
-        assert status.state == JobState.COMMITTED and not status.not_promised
-        assert tree.names("/results") == ["out"] and verify_output(status.output).ok
-        assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
 def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Testbed) -> None:

@@ -1,9 +1,8 @@
-"""Fake HDFS for both clients, WebHDFS over HTTP and pyarrow's file system, backed by an in-memory tree.
+"""A fake WebHDFS server on an in-memory tree, for what `mini_hdfs.py` cannot show.
 
-The fakes follow the documented behavior. A real NameNode needs Java and is slow to start.
+That is an HttpFS gateway, renames that fail on demand, and DataNodes on hosts of their own.
 """
 
-import io
 import json
 import threading
 from collections.abc import Iterator
@@ -12,18 +11,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
-import pyarrow as pa
-from pyarrow.fs import FileInfo, FileSelector, FileSystemHandler, FileType, PyFileSystem
-
-from jobrunner.storage.hdfs import FsspecTree
-from tests.support.stores.trees import FakeTree, MovesInside
+from tests.support.stores.trees import FakeTree
 
 _PREFIX = "/webhdfs/v1"
 BLOCK_BYTES = 1_024  # A file's blocks alternate between the hosts d1 and d0.
 
 
 class Handler(BaseHTTPRequestHandler):
-    """A NameNode if `knows_options`; otherwise an HttpFS gateway, which ignores `renameoptions` like libhdfs."""
+    """A NameNode if `knows_options`; otherwise an HttpFS gateway, which ignores `renameoptions`."""
 
     tree: FakeTree
     lock: threading.Lock
@@ -157,80 +152,3 @@ def webhdfs(*, knows_options: bool = True) -> Iterator[tuple[str, FakeTree]]:
         server.shutdown()
         server.server_close()
         thread.join()
-
-
-class _Pipe(io.BytesIO):
-    def __init__(self, tree: FakeTree, path: str) -> None:
-        super().__init__()
-        self._file = tree.write(path)
-
-    def close(self) -> None:
-        if not self.closed:
-            self._file.write(self.getvalue())
-            self._file.close()
-        super().close()
-
-
-class ArrowHandler(FileSystemHandler):  # type: ignore[misc]
-    """An emulation of pyarrow.fs.HadoopFileSystem and libhdfs on a tree."""
-
-    def __init__(self, tree: FakeTree) -> None:
-        self.tree = tree
-
-    def get_type_name(self) -> str:
-        return "hdfs"
-
-    def normalize_path(self, path: str) -> str:
-        return path
-
-    def get_file_info(self, paths: list[str]) -> list[FileInfo]:
-        return [self._info(path) for path in paths]
-
-    def _info(self, path: str) -> FileInfo:
-        entry = self.tree.info(path)
-        if entry is None:
-            return FileInfo(path, FileType.NotFound)
-        kind = FileType.Directory if entry.is_directory else FileType.File
-        return FileInfo(path, kind, **({} if entry.is_directory else {"size": entry.bytes}))
-
-    def get_file_info_selector(self, selector: FileSelector) -> list[FileInfo]:
-        return [self._info(f"{selector.base_dir}/{name}") for name in self.tree.names(selector.base_dir)]
-
-    def create_dir(self, path: str, recursive: bool) -> None:
-        self.tree.make(path)
-
-    def delete_dir(self, path: str) -> None:
-        self.tree.delete(path)
-
-    def delete_dir_contents(self, path: str, missing_dir_ok: bool) -> None:
-        raise NotImplementedError
-
-    def delete_root_dir_contents(self) -> None:
-        raise NotImplementedError
-
-    def delete_file(self, path: str) -> None:
-        self.tree.delete(path)
-
-    def move(self, source: str, target: str) -> None:
-        self.tree.rename(source, target)
-
-    def copy_file(self, source: str, target: str) -> None:
-        raise NotImplementedError
-
-    def open_input_stream(self, path: str) -> Any:
-        return pa.PythonFile(io.BytesIO(self.tree.read(path)), mode="r")
-
-    open_input_file = open_input_stream
-
-    def open_output_stream(self, path: str, metadata: Any) -> Any:
-        return pa.PythonFile(_Pipe(self.tree, path), mode="w")
-
-    def open_append_stream(self, path: str, metadata: Any) -> Any:
-        raise NotImplementedError
-
-
-def arrow_tree() -> FsspecTree:
-    """Return a tree that goes through fsspec's pyarrow wrapper, as hdfs:// URLs do."""
-    from fsspec.implementations.arrow import ArrowFSWrapper
-
-    return FsspecTree(ArrowFSWrapper(PyFileSystem(ArrowHandler(MovesInside()))), "hdfs")

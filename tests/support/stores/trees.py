@@ -89,22 +89,18 @@ class FakeTree:
         for name in [name for name in self.entries if name == path or name.startswith(f"{path}/")]:
             del self.entries[name]
 
-    def delete_empty(self, path: str) -> bool:
+    def delete_empty(self, path: str) -> None:
         self.gate("delete_empty", path)
         if self.names(path):
             raise OSError(errno.EREMOTEIO, "is not empty", path)
         del self.entries[path]
-        return True
 
 
 class MovesInside(FakeTree):
-    """A tree that behaves like libhdfs, which also lacks a non-recursive delete."""
+    """A tree that behaves like HttpFS."""
 
     def __init__(self) -> None:
         super().__init__(moves_inside=True)
-
-    def delete_empty(self, path: str) -> bool:
-        return False
 
 
 class FalseSuccess(FakeTree):
