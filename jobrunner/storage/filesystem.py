@@ -21,6 +21,7 @@ from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
+from jobrunner.system import REMOTE_IO_ERROR
 
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
@@ -76,11 +77,20 @@ def open_filesystem(url: str) -> tuple[Any, str]:
         raise SpecError(f"{shown_url(url)}: {_how_to_install(scheme_of(url), error)}", url=shown_url(url)) from error
     except ValueError as error:
         raise SpecError(f"{shown_url(url)}: {shown_url(str(error))}", url=shown_url(url)) from error
-    if scheme_of(url) == "webhdfs":  # fsspec drops everything from a # or ?, which would name another path.
-        path = url.removeprefix(server_of(url))
+    if scheme_of(url) == "webhdfs":
+        filesystem.session.hooks["response"] = [_check_webhdfs_read]
+        path = url.removeprefix(server_of(url))  # fsspec drops everything from a # or ?.
     if scheme_of(url) == "gs":
         filesystem = without_grpc(filesystem)
     return filesystem, path
+
+
+def _check_webhdfs_read(response: Any, **_: Any) -> None:
+    """Raise OSError for a failed read. fsspec would return a DataNode's error message as the content of the file."""
+    if response.status_code >= 400 and "op=OPEN" in response.url:
+        errnos = {"FileNotFoundException": errno.ENOENT, "AccessControlException": errno.EACCES}
+        number = next((number for name, number in errnos.items() if name in response.text), REMOTE_IO_ERROR)
+        raise OSError(number, f"status {response.status_code}: {' '.join(response.text.split()):.300}")
 
 
 def _open_sftp(url: str) -> tuple[Any, str]:

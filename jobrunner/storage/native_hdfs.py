@@ -27,7 +27,9 @@ _RPC_PORT, _HTTP_ADDRESS = 8020, "0.0.0.0:9870"  # Hadoop's defaults.
 _SINGLE_NAME_NODE = {"dfs.client.failover.max.attempts": "3"}
 _RPC_ERROR = re.compile(r'\w+\("(?:\w+\.)+(\w+)", "(.*)"\)', re.DOTALL)
 _STACK_TRACE = re.compile(r"(\n\t|\\n\\t)at .*", re.DOTALL)
-_RESTARTING = re.compile(r"(?i)connection ?refused|turned off automatically|still not started|RetriableException")
+_RESTARTING = re.compile(
+    r"(?i)connection ?(refused|reset)|broken ?pipe|listener disconnected|turned off automatically|RetriableException"
+)
 _ERRNOS = {
     "AccessControlException": errno.EACCES, "ParentNotDirectoryException": errno.ENOTDIR,
     "InvalidPathException": errno.EINVAL, "DSQuotaExceededException": errno.EDQUOT,
@@ -101,7 +103,10 @@ def _with_mtime(info: dict[str, Any]) -> dict[str, Any]:
 
 
 class _PatientClient:
-    """A proxy for the library's client, whose methods take a path first."""
+    """A proxy for the library's client, whose methods take a path first.
+
+    A request whose response was lost is repeated. That is safe, because commits verify the effect of every rename.
+    """
 
     def __init__(self, client: Any, server: str) -> None:
         self._client, self._server = client, server

@@ -167,6 +167,20 @@ def stop_at(request: str, path: str, output: str) -> None:
         raise OSError("the server is busy")
 
 
+def test_error_of_data_node_is_not_content() -> None:
+    """This happens on a real cluster while its NameNode starts."""
+
+    def fail_reads(request: str, path: str) -> None:
+        if request == "read":
+            raise OSError("safe mode")
+
+    with webhdfs() as (host, tree):
+        put(f"{host}/a", b"x" * 1_000)
+        tree.gate = fail_reads
+        with pytest.raises(OSError, match="safe mode"):
+            open_input(f"{host}/a").read()
+
+
 def test_invalid_output_gives_one_line_error() -> None:
     """Where renames move into existing directories, not even an empty directory can be replaced."""
     with webhdfs(knows_options=False) as (host, tree):
@@ -278,7 +292,7 @@ class Testbed:
     def check(self, handle: JobHandle) -> None:
         """Wait for a job, and assert that its output is correct and complete, with no leftovers next to it."""
         status = handle.ended(200, cleanup=True)
-        assert status.state == JobState.COMMITTED and not status.not_promised, status
+        assert status.state == JobState.COMMITTED and not status.not_promised, status.error
         output = open_output(status.output)
         assert output.job == status.id and verify_output(status.output).ok
         assert sorted(output) == sorted(self.text.counts.items())
