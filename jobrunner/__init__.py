@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from jobrunner.api.locks import AsyncLock, Lock
     from jobrunner.commit.opening import open_output
     from jobrunner.commit.reader import Output
+    from jobrunner.dataset.dataset import Dataset, GroupedDataset
+    from jobrunner.dataset.sources import from_items, read, read_csv, read_files, read_json, read_parquet, read_text
     from jobrunner.errors import (
         Compacted,
         CorruptData,
@@ -69,12 +71,13 @@ __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
     "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count",
-    "Csv", "Delta", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First", "Iceberg", "Input",
-    "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock",
-    "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat",
-    "Parquet", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "SequenceFile",
-    "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob",
-    "Warc", "batch", "count_words", "counter", "named_output", "open_output", "param", "split_words", "task",
+    "Csv", "Dataset", "Delta", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First",
+    "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult",
+    "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output",
+    "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused",
+    "RowWriter", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable",
+    "Unknown", "UnknownJob", "Warc", "batch", "count_words", "counter", "from_items", "named_output", "open_output",
+    "param", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text", "split_words", "task",
     "whole_split",
 ]  # fmt: skip
 
@@ -87,6 +90,10 @@ _HOMES = {
     "jobrunner.api.locks": ("AsyncLock", "Lock"),
     "jobrunner.commit.opening": ("open_output",),
     "jobrunner.commit.reader": ("Output",),
+    "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),
+    "jobrunner.dataset.sources": (
+        "from_items", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text",
+    ),
     "jobrunner.errors": (
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",

@@ -203,6 +203,10 @@ class JobOptions(TypedDict, total=False):
             "error",
         ),
     ]
+    limit: Annotated[
+        int | None,
+        Option(integer(1, 2**63 - 1), "A trial: read only the first N records of each source.", shown_default="all"),
+    ]
     job_id: Annotated[
         str | None, Option(_JOB_ID, "Job id, as j-... or a UUID. Resubmitting with the same id is idempotent.")
     ]
@@ -249,6 +253,14 @@ class LaunchOptions(TypedDict, total=False):
             False,
         ),
     ]
+    inline: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "Run all tasks in this process, one at a time, so that breakpoint() and profilers work.",
+            False,
+        ),
+    ]
     masters: Annotated[int, Option(integer(1, 7), "Masters to start for this job.", 3)]
     workers: Annotated[int, Option(integer(1, 64), "Workers to start for this job.", 1)]
     slots: Annotated[
@@ -266,6 +278,23 @@ class SubmitOptions(DataOptions, JobOptions):
 
 class RunOptions(SubmitOptions, LaunchOptions):
     """The options for running a job to completion."""
+
+
+class WriteOptions(JobOptions, LaunchOptions):
+    """The options for writing a dataset, which has its own input."""
+
+
+class CollectOptions(WriteOptions, total=False):
+    """The options for bringing a dataset's records into this process."""
+
+    output: Annotated[
+        str | PathLike[str] | None,
+        Option(
+            _URL,
+            "Directory to create for passing the result, which is kept. Needed if workers run on other hosts.",
+            shown_default="a temporary local directory",
+        ),
+    ]
 
 
 # --- what front ends derive from the declarations ---------------------------------------------------------------------

@@ -15,10 +15,11 @@ from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, output_format
 from jobrunner.formats.text import Text
-from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split
+from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split, user_functions
 from jobrunner.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, CallLimits
-from jobrunner.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum
+from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.functions.total_order import TotalOrder
+from jobrunner.functions.user_function import function_name
 from jobrunner.protocol.values import MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES, ResourceRequest
 from jobrunner.run_options import Urls
 from jobrunner.words import WordCounter
@@ -138,6 +139,8 @@ class Step:
 
     def _check_builtin_reducers(self) -> None:
         """Reject combinations that would pass one reducer's partial results to a different function as values."""
+        refuse_field("reduce", self.reduce)
+        refuse_field("combine", self.combine)
         if self.sort_values and isinstance(self.reduce, BuiltinReducer):
             reason = "allowed: only with a reduce function, or Collect()"
             raise SpecError(f"sort_values: found True with {self.reduce}, whose values have no order; {reason}")
@@ -233,8 +236,6 @@ class JobDefinition:
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
             if is_batch(source.map) and cast(InputFormat, source.format).one_record_per_file:
                 raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
-        if isinstance(self.first.partition, TotalOrder) and not self.has_uniform_inputs:
-            raise SpecError("partition: found TotalOrder() with several formats or map functions, allowed: one of each")
         for key, paths in (("files", self.files), ("archives", self.archives)):
             if isinstance(paths, str | bytes) or not all(isinstance(path, str | PathLike) for path in paths):
                 raise _invalid(key, paths, "a list of paths")
@@ -296,7 +297,8 @@ class JobDefinition:
     def keeps_processes(self) -> bool:
         """True if a process may run several tasks although the job's functions keep state."""
         others = [(step.reduce, step.combine, step.partition) for step in self.chain]
-        return self.reuse_processes or any(has_slot_setup(one) for some in (*self._maps(), *others) for one in some)
+        functions = (one for some in (*self._maps(), *others) for function in some for one in user_functions(function))
+        return self.reuse_processes or any(map(has_slot_setup, functions))
 
     @property
     def first(self) -> Step:
@@ -351,14 +353,36 @@ class JobDefinition:
     @property
     def stages(self) -> "tuple[StageNode, ...]":
         """The job's stage graph, in topological order. Each step is a map stage, and a reduce stage if it has one."""
-        if self._graph:
-            return self._graph
+        return self._with_sampling()[0]
+
+    @property
+    def added_steps(self) -> tuple[Step, ...]:
+        """The steps of the stages that sample keys for TotalOrder(). Their indices follow those of `chain`."""
+        return self._with_sampling()[1]
+
+    @property
+    def samples_input(self) -> bool:
+        """True if the submitter samples the input for the first step's TotalOrder(), which saves three stages."""
+        return isinstance(self.first.partition, TotalOrder) and self.has_uniform_inputs and not self._graph
+
+    def _with_sampling(self) -> "tuple[tuple[StageNode, ...], tuple[Step, ...]]":
+        steps, stages = list(self.chain), dict[str, "StageNode"]()
+        declared = len(steps)
+        for stage in self._graph or self._linear_stages():
+            is_sorted = stage.is_reduce and isinstance(steps[stage.step].partition, TotalOrder)
+            if is_sorted and not (stage.step == 0 and self.samples_input):
+                stage = _add_sampling(stage, stages, steps)
+            stages[stage.name] = stage
+        return tuple(stages.values()), tuple(steps[declared:])
+
+    def _linear_stages(self) -> "tuple[StageNode, ...]":
         from jobrunner.spec.job import StageNode  # Workers import Job too, and do not need this.
 
         steps, stages = self.chain, list[StageNode]()
         for number, step in enumerate(steps):
             prefix = f"{number + 1}-" if len(steps) > 1 else ""
-            stages.append(StageNode(f"{prefix}map", number, parents=(stages[-1].name,) if stages else ()))
+            label = label_of(*([step.map] if number else [source.map for source in self.sources]), step.combine)
+            stages.append(StageNode(f"{prefix}map", number, parents=(stages[-1].name,) if stages else (), label=label))
             if step.reduce is not None:
                 stages.append(reduce_node(f"{prefix}reduce", step, number, (stages[-1].name,)))
         return (*stages[:-1], msgspec.structs.replace(stages[-1], output=MAIN_OUTPUT))
@@ -368,8 +392,41 @@ def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) ->
     """Return the reduce stage of `step`, whose index among the job's steps is `number`."""
     from jobrunner.spec.job import StageNode
 
-    is_builtin = isinstance(step.reduce, BuiltinReducer)
-    return StageNode(name, number, True, parents, sort_values=step.sort_values, has_builtin_reducer=is_builtin)
+    return StageNode(
+        name, number, True, parents, sort_values=step.sort_values,
+        has_builtin_reducer=isinstance(step.reduce, BuiltinReducer), label=label_of(step.reduce),
+    )  # fmt: skip
+
+
+def label_of(*functions: Any) -> str:
+    """Return the names under which `status` shows the functions of a stage. None is skipped."""
+    given = (function for function in functions if function is not None)
+    return ", ".join(dict.fromkeys(repr(one) if _is_built_in(one) else function_name(one) for one in given))
+
+
+def _add_sampling(reduce: "StageNode", stages: "dict[str, StageNode]", steps: list[Step]) -> "StageNode":
+    """Add the stages that partition the input of `reduce` by range, and return it with those as its parents.
+
+    See runtime/repartition.py.
+    """
+    from jobrunner.runtime.repartition import ForwardRows, SampleKeys, merge_samples
+    from jobrunner.spec.job import StageNode
+
+    step, number, name = steps[reduce.step], len(steps), reduce.name[:22]
+    steps.append(Step(map=SampleKeys(isinstance(step.reduce, Distinct)), reduce=merge_samples))
+    folds = step.combine if isinstance(step.combine, BuiltinReducer) else None  # A function has already run.
+    steps.append(Step(map=ForwardRows(by_range=True), reduce=step.reduce, combine=folds, sort_values=step.sort_values))
+    suffixes = [""] if len(reduce.parents) == 1 else [str(position + 1) for position in range(len(reduce.parents))]
+    samples, ranges = (tuple(f"{name}.{role}{suffix}" for suffix in suffixes) for role in ("sample", "ranges"))
+    cuts = f"{name}.cuts"
+    for parent, sample in zip(reduce.parents, samples, strict=True):
+        if not stages[parent].is_reduce:  # Its combine function expects sorted values.
+            stages[parent] = msgspec.structs.replace(stages[parent], sort_values=reduce.sort_values)
+        stages[sample] = StageNode(sample, number, parents=(parent,), label="a sample of the keys")
+    stages[cuts] = StageNode(cuts, number, True, samples, tasks=1, label="the choice of key ranges")
+    for parent, one in zip(reduce.parents, ranges, strict=True):
+        stages[one] = StageNode(one, number + 1, parents=(parent,), broadcasts=(cuts,), label="partitioning by range")
+    return msgspec.structs.replace(reduce, step=number + 1, parents=ranges)
 
 
 def check_call_limits(concurrency: object, rate_limit: object, functions: Sequence[Any]) -> None:
@@ -394,13 +451,14 @@ def _check_later_step(step: Step, number: int, *, reads_files: bool) -> None:
     if takes_blocks(step.map) and not reads_files:
         name = type(step.map).__name__
         raise SpecError(f"steps: step {number} has {name}, which reads text, allowed: in step 1 only")
-    if isinstance(step.partition, TotalOrder):
-        reason = "it needs a sample of the job's input; with one reducer (--reducers 1) the output is in order"
-        raise SpecError(f"steps: step {number} has partition=TotalOrder(), allowed: in step 1 only: {reason}")
 
 
 def _can_reduce(value: Any) -> bool:
-    return callable(value) or type(value).__module__ == "jobrunner.functions.reducers"
+    return callable(value) or _is_built_in(value)
+
+
+def _is_built_in(reducer: Any) -> bool:
+    return type(reducer).__module__ == "jobrunner.functions.reducers"
 
 
 def _invalid(key: str, found: object, allowed: str) -> SpecError:

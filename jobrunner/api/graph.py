@@ -20,15 +20,18 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.definition import Input, Step, reduce_node
+from jobrunner.api.definition import Input, Step, label_of, reduce_node
 from jobrunner.api.job import Job
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import output_format
 from jobrunner.functions.total_order import TotalOrder
-from jobrunner.functions.user_function import forward
+from jobrunner.functions.user_function import combiner_of, forward
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.run_options import Urls
+from jobrunner.runtime.repartition import ForwardRows
 from jobrunner.spec.job import StageNode
+
+_OF_REDUCE = ("reduce", "combine", "partition", "sort_values")
 
 
 class _Stage(msgspec.Struct, frozen=True):
@@ -39,6 +42,7 @@ class _Stage(msgspec.Struct, frozen=True):
     broadcasts: tuple[str, ...]
     source: Input | None = None
     tasks: int = 0
+    label: str = ""
 
 
 class GraphBuilder:
@@ -79,6 +83,10 @@ class GraphBuilder:
             allowed = "a reduce function, and a positive number of tasks only without TotalOrder()"
             raise SpecError(f"stage {name}: found reduce={reduce!r} and tasks={tasks}, allowed: {allowed}")
         return self._add(name, _Stage(step, parents, tuple(broadcasts), tasks=tasks))
+
+    def describe(self, stage: str, label: str) -> None:
+        """Set the text that `status` shows for a stage, instead of the name of its function."""
+        self._stages[stage] = msgspec.structs.replace(self._stages[stage], label=label)
 
     def write(self, stage: str, output: str = MAIN_OUTPUT, format: Any = "text") -> None:
         """Write the pairs of a stage to an output. Several stages may write the same output, in the same format."""
@@ -132,28 +140,41 @@ class _Compiler:
         if stage.step.reduce is None:
             self._add_map(name, stage)
             return
+        combines = combiner_of(stage.step) is not None
+        # The stages that are added for TotalOrder() do the partitioning, so they can read a reduce stage directly.
+        reads_reduces = isinstance(stage.step.partition, TotalOrder) and not combines
         parents = tuple(
-            self._copy(parent) if self._uses[parent] > 1 or self.nodes[parent].is_reduce else parent
+            self._copy(parent, forward if combines else ForwardRows())
+            if self._uses[parent] > 1 or (self.nodes[parent].is_reduce and not reads_reduces)
+            else parent
             for parent in stage.parents
         )
-        numbers = [self.nodes[parent].step for parent in parents]
+        numbers = [self.nodes[parent].step for parent in parents if not self.nodes[parent].is_reduce]
         for number in numbers:  # The maps combine and partition for this stage.
-            self.steps[number] = replace(stage.step, map=self.steps[number].map)
+            mapping = self.steps[number]
+            self.steps[number] = replace(mapping, **{key: getattr(stage.step, key) for key in _OF_REDUCE})
+        if not numbers:
+            numbers.append(len(self.steps))
+            self.steps.append(stage.step)
         node = reduce_node(name, stage.step, numbers[0], parents)
-        self.nodes[name] = msgspec.structs.replace(node, broadcasts=stage.broadcasts, tasks=stage.tasks)
+        self.nodes[name] = msgspec.structs.replace(
+            node, broadcasts=stage.broadcasts, tasks=stage.tasks, label=stage.label or node.label
+        )
 
     def write(self, name: str, output: str, format: Any) -> None:
-        name = self._copy(name) if self._uses[name] > 1 else name
+        name = self._copy(name, forward) if self._uses[name] > 1 else name
         self.nodes[name] = msgspec.structs.replace(self.nodes[name], output=output, output_format=format)
 
     def _add_map(self, name: str, stage: _Stage) -> str:
         self.nodes[name] = StageNode(
-            name, len(self.steps), parents=stage.parents, broadcasts=stage.broadcasts, first_source=len(self.inputs)
-        )
+            name, len(self.steps), parents=stage.parents, broadcasts=stage.broadcasts, first_source=len(self.inputs),
+            label=stage.label or label_of(stage.step.map),
+        )  # fmt: skip
         self.steps.append(stage.step)
         self.inputs += [stage.source] if stage.source else []
         return name
 
-    def _copy(self, name: str) -> str:
+    def _copy(self, name: str, function: Callable[..., Any]) -> str:
         """Add a stage that forwards the pairs of another one unchanged, and return its name."""
-        return self._add_map(f"{name[:27]}.{len(self.nodes)}", _Stage(Step(map=forward), (name,), ()))
+        stage = _Stage(Step(map=function), (name,), (), label="repartitioning")
+        return self._add_map(f"{name[:27]}.{len(self.nodes)}", stage)

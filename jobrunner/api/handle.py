@@ -27,6 +27,7 @@ from jobrunner.protocol.client import (
     KillJob,
     PrioritizeJob,
     WaitJob,
+    limit_note_of,
     without_phases,
 )
 from jobrunner.protocol.values import WARNING_PREFIX, parse_priority
@@ -144,7 +145,7 @@ class JobHandle:
         else:
             for status in self.watch(timeout):
                 show(status)
-        return result_for_python(status, self._connection.options)
+        return result_for_python(status, self._connection.options, is_resumable=not limit_note_of(status))
 
     @old_keywords(tidy="cleanup")
     def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
@@ -333,6 +334,8 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
         return
     if reason.input is not None:
         error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
+    for note in failure_notes(status):
+        error.add_note(note)
     if reason.attempt is not None and ran_user_code(status, reason.attempt):
         error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}")
     if is_resumable:
@@ -342,6 +345,16 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
         # IPython calls this hook instead of printing jobrunner's internal frames.
         lines = [reason.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *error.__notes__]
         error.__dict__["_render_traceback_"] = partial(list, lines)
+
+
+def failure_notes(status: JobStatus) -> list[str]:
+    """Return lines that show the failing record, and where the stage is defined if no traceback shows a user's line."""
+    error = status.error
+    if error is None:
+        return []
+    notes = [f"the record was {error.record}"] if error.record else []
+    stages = (stage for stage in status.stages if stage.label and f"/{stage.name}/" in (error.task or ""))
+    return notes + [f"stage {stage.name} runs {stage.label}" for stage in stages if not error.traceback]
 
 
 def ran_user_code(status: JobStatus, attempt: str) -> bool:

@@ -13,7 +13,7 @@ from typing import Any
 from jobrunner.api.definition import JobDefinition
 from jobrunner.formats.inputs import FileInputFormat
 from jobrunner.formats.items import Items
-from jobrunner.functions.decorators import has_slot_setup, is_async
+from jobrunner.functions.decorators import has_slot_setup, is_async, user_functions
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import InputSection
 
@@ -51,7 +51,7 @@ def final_tasks(
 
 def fills_slots(job: JobDefinition) -> list[bool]:
     """Return whether each source gets all slots by default, because its size says little about the work."""
-    sources, steps, stages = job.sources, job.chain, job.stages
+    sources, steps, stages = job.sources, (*job.chain, *job.added_steps), job.stages
     # A map stage has as many tasks as its parents, so an expensive function also needs many tasks upstream.
     expensive: set[str] = set()
     for stage in reversed(stages):
@@ -70,4 +70,4 @@ def fills_slots(job: JobDefinition) -> list[bool]:
 
 def _is_expensive(function: Any) -> bool:
     """Return True for an async map function, and for a class with `setup_slot()`."""
-    return is_async(function) or has_slot_setup(function)
+    return any(is_async(one) or has_slot_setup(one) for one in user_functions(function))

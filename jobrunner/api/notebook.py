@@ -1,7 +1,7 @@
 """Notebook display of a job's progress and of the first rows of its output."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from html import escape
 from typing import Any
 
@@ -56,13 +56,15 @@ def output_html(status: JobStatus) -> str | None:
         table = output.arrow().head(_ROWS)
     except (JobrunnerError, OSError, ValueError):  # Arrow's errors are ValueErrors.
         return None
-    head = "".join(f"<th>{escape(name)}</th>" for name in table.column_names)
-    rows = (
-        "".join(f"<td>{_cell(value)}</td>" for value in row) for row in zip(*table.to_pydict().values(), strict=True)
-    )
     records = sum(part.records for part in output.parts)
-    caption = f"{min(_ROWS, records)} of {records} rows in {escape(status.output)}"
-    return f"<table><tr>{head}</tr>{''.join(f'<tr>{row}</tr>' for row in rows)}</table><p>{caption}</p>"
+    caption = f"{min(_ROWS, records)} of {records} rows in {status.output}"
+    return table_html(table.column_names, zip(*table.to_pydict().values(), strict=True), caption)
+
+
+def table_html(names: Iterable[object], rows: Iterable[Iterable[object]], caption: str) -> str:
+    head = "".join(f"<th>{_cell(name)}</th>" for name in names)
+    body = "".join(f"<tr>{''.join(f'<td>{_cell(value)}</td>' for value in row)}</tr>" for row in rows)
+    return f"<table><tr>{head}</tr>{body}</table><p>{escape(caption)}</p>"
 
 
 def _cell(value: object) -> str:

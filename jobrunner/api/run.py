@@ -57,6 +57,12 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     check_names(RunOptions, given)
     launch = resolve_options(LaunchOptions, select_options(LaunchOptions, given))
     options = select_options(SubmitOptions, given)
+    if launch["inline"]:
+        from jobrunner.api.inline import run_in_process
+
+        settings, request = resolve_settings(launch["settings"]), make_request(job, **options)
+        status = run_in_process(job, request, settings, select_options(LaunchOptions, given))
+        return result_for_python(status, "", is_resumable=False)
     if launch["cluster"] is not None:
         if launch["ray"]:
             raise SpecError("ray: given together with cluster, allowed: one of them")

@@ -32,6 +32,7 @@ from jobrunner.api.map_tasks import final_tasks, wanted_tasks
 from jobrunner.api.pipes import pipe_name, store_pipe
 from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job, snapshot_of, step_codes
+from jobrunner.api.trial import check_trial_output, first_splits
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext
@@ -39,7 +40,7 @@ from jobrunner.formats.items import ITEMS_URL, Items
 from jobrunner.formats.registry import input_format, is_table, output_format, require_extras
 from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.reducers import BuiltinReducer
-from jobrunner.functions.total_order import TotalOrder
+from jobrunner.functions.total_order import cut_points
 from jobrunner.host import is_loopback
 from jobrunner.ids import Hash, JobId, new_job_id
 from jobrunner.protocol.client import (
@@ -51,6 +52,7 @@ from jobrunner.protocol.client import (
     PutBlob,
     Submitted,
     SubmitWithBlobs,
+    limit_note,
 )
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
@@ -157,6 +159,8 @@ def prepare(
     spec = msgspec.structs.replace(spec, output_format=output.format or spec.output_format)
     resumption = _resumption(request, spec, output.url, settings, kept)
     slots = resumption.planned_slots(slots)
+    if spec.limit:
+        check_trial_output(spec, output)
 
     mappers = request.options["mappers"]
     settings = _without_file_limit(settings) if mappers else settings
@@ -167,6 +171,10 @@ def prepare(
     settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
     listing = _split_compressed(job, spec, listing, settings, slots)
     listing, unsplittable = _check_sources(job, spec, listing, settings)
+    if spec.limit:
+        spec = msgspec.structs.replace(
+            spec, first_splits=first_splits(job, spec, listing.files, settings, unsplittable)
+        )
 
     return _plan(
         job, request, spec, output, listing, unsplittable, settings, spools, resumption, slots=slots, one_host=one_host
@@ -184,7 +192,7 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
     _upload_large(cluster, built)
     _upload_missing(cluster, built, message)
     try:
-        with _sentinel(built.plan):
+        with sentinel(built.plan):
             response = _submit_uploaded(cluster, built, message)
     except Unknown as error:
         job = built.submit.job
@@ -249,6 +257,7 @@ def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
             "input_format": first[1],
             "more_inputs": tuple(InputSpec(*one) for one in more),
             "on_error": job.on_error,
+            "limit": options["limit"] or 0,
             "output_format": output_format(job.output_format),
             "named_outputs": job.named_outputs,
             "is_printed": request.is_printed,
@@ -330,9 +339,12 @@ def _resumption(
     from jobrunner.api.resume import KeptWork, Resumption, check_checkpoint, scope_for
 
     options, user = request.options, request.options["user"] or this_user()
+    if spec.limit and (options["resume"] or options["checkpoint"]):
+        raise SpecError("limit: given together with resume or checkpoint, allowed: one of them")
+    keeping = msgspec.structs.replace(settings.resume, bytes_max=0) if spec.limit else settings.resume
     checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output) if options["checkpoint"] else ""
     work = (kept(user, output) if kept else KeptWork()) if options["resume"] else None
-    return Resumption(scope_for(user, output, spec.name), settings.resume, checkpoint, work)
+    return Resumption(scope_for(user, output, spec.name), keeping, checkpoint, work)
 
 
 def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:
@@ -550,6 +562,9 @@ def _plan(
         logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, tasks)
     if built.submit.not_promised:
         logger.warning("output %s: %s", shown_url(output.url), "; ".join(built.submit.not_promised))
+    if spec.limit:
+        warnings = (*built.submit.not_promised, limit_note(spec.limit))
+        built = msgspec.structs.replace(built, submit=msgspec.structs.replace(built.submit, not_promised=warnings))
     if settings.input.locality and not one_host:
         built = _with_locations(built, settings)
     return _with_sharing(built, request.options, resources)
@@ -567,9 +582,11 @@ def _with_memory(job: JobDefinition, settings: Settings) -> tuple[Settings, Reso
 def _sample_cuts(
     job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings, code: bytes, *, has_whole_files: bool
 ) -> list[bytes] | None:
-    """Return the encoded partition boundaries, or None unless the job uses TotalOrder()."""
-    if not isinstance(job.first.partition, TotalOrder):
+    """Return the encoded partition boundaries, or None unless the first step uses TotalOrder()."""
+    if not job.samples_input:
         return None
+    if spec.limit:  # A sample would pass further records to the map function. One reducer gets all keys instead.
+        return cut_points((), spec.reducers)
     from jobrunner.api.input_sampler import sample_cuts
     from jobrunner.planner.build import input_plans
     from jobrunner.planner.code_bundle import open_code
@@ -659,7 +676,7 @@ def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWith
 
 
 @contextlib.contextmanager
-def _sentinel(plan: "CommitPlan") -> Iterator[None]:
+def sentinel(plan: "CommitPlan") -> Iterator[None]:
     """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
 
     Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.

@@ -19,12 +19,14 @@ from jobrunner.protocol.client import (
     JobHistory,
     JobStatus,
     StageStatus,
+    limit_note_of,
     phases_of,
     without_phases,
 )
 from jobrunner.protocol.cluster import age_s, cluster_view, locks_view, mode_of
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, JobSkew, Priority
+from jobrunner.spec.stage_counters import stage_totals
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.launch import Actor, RayStatus
@@ -147,7 +149,8 @@ def end_line(status: JobStatus) -> str:
     seconds = (
         "" if status.finished_ms is None else f" in {max(0, status.finished_ms - status.submitted_ms) / 1000:.1f} s"
     )
-    return f"job {status.id} {status.state.value}{seconds}: its output is {status.output}"
+    trial = f", {note}" if (note := limit_note_of(status)) else ""
+    return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 
 
 def status_text(status: JobStatus, now_ms: int | None = None) -> str:
@@ -175,6 +178,8 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     for stage in status.stages:
         ends = ", ".join(f"{name} {count}" for name, count in stage.attempts.items() if count)
         lines.append(f"{stage.name:<10} {_stage_text(stage, named=False)}" + (f"; attempts: {ends}" if ends else ""))
+        lines += [f"{'':<10} runs {stage.label}"] if stage.label else []
+        lines += [f"{'':<10} {stage_totals(stage.name, status.counters)}"] if stage.label and stage.done else []
         links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
         links += [f"writes output {stage.output}"] if stage.output else []
         lines += [f"{'':<10} {', '.join(links)}"] if links else []

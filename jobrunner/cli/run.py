@@ -1,12 +1,10 @@
 """The `run`, `submit` and `wait` commands."""
 
 import os
-import shutil
 import signal
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated, Any
@@ -72,14 +70,18 @@ def run(
       jobrunner run wordcount.py books/ --output counts --resume
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       curl -s https://example.com/events | jobrunner run events.py - --input-format jsonl --mappers 8
+      jobrunner run wordcount.py books/ --limit 100 --inline
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
     where, sets = ClusterOptions(cluster, directory, token_file, connect_timeout), sets or []
-    has_cluster = bool(cluster or directory or os.environ.get("JOBRUNNER_CLUSTER"))
+    is_inline = bool(arguments.options.get("inline"))
+    has_cluster = bool(cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not is_inline))
     launch, prints = select_options(LaunchOptions, arguments.options), "output" not in arguments.options
     if ray_address:
         launch["ray"] = ray_address
     ray = bool(launch.get("ray"))
+    if is_inline and (has_cluster or ray):
+        raise SpecError("--inline: given with --cluster, --dir or --ray, allowed: one of them")
     if prints:
         _check_prints(as_json=as_json, has_cluster=has_cluster or ray)
     if ray:
@@ -91,9 +93,12 @@ def run(
             raise SpecError("--masters, --workers, --slots: given with a running cluster, allowed: only without one")
         _run_on_cluster(arguments, where, config=config, sets=sets, as_json=as_json)
     else:
+        from jobrunner.cluster.run_directory import temporary_output
+
         with temporary_output() if prints else nullcontext(arguments.options["output"]) as url:
             arguments = msgspec.structs.replace(arguments, options=arguments.options | {"output": url})
-            _run_embedded(arguments, where, launch, config=config, sets=sets, as_json=as_json, prints=prints)
+            run_here = _run_inline if is_inline else _run_embedded
+            run_here(arguments, where, launch, config=config, sets=sets, as_json=as_json, prints=prints)
 
 
 @takes_cluster
@@ -150,21 +155,6 @@ def wait(
         _follow(client.job(client.find_job(job)), where, timeout=timeout, as_json=as_json)
 
 
-@contextmanager
-def temporary_output() -> Iterator[str]:
-    """Yield a temporary output directory for a job whose result is printed."""
-    from jobrunner.cluster.run_directory import PREFIX, hold, mark_temporary
-
-    directory = Path(tempfile.mkdtemp(prefix=f"{PREFIX}result-"))
-    held = hold(directory)
-    try:
-        mark_temporary(directory)
-        yield os.path.join(directory, "out")
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
-        os.close(held)
-
-
 def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
     """Raise SpecError if the result cannot be printed."""
     if as_json or has_cluster:
@@ -214,6 +204,27 @@ def _run_embedded(
         prints=prints,
         shows_counters=arguments.is_foreign,
     )
+
+
+def _run_inline(
+    arguments: JobArguments,
+    where: ClusterOptions,
+    launch: LaunchOptions,
+    *,
+    config: Path | None,
+    sets: list[str],
+    as_json: bool,
+    prints: bool,
+) -> None:
+    """Run the job in this process. What its functions and a debugger print stays out of a result that is piped."""
+    from jobrunner.api.inline import run_in_process
+
+    settings = settings_of(where, config=config, sets=sets)
+    job, request = _load(arguments)
+    is_piped = as_json or (prints and not sys.stdout.isatty())
+    with _signals_as_interrupts(), redirect_stdout(sys.stderr) if is_piped else nullcontext():
+        status = run_in_process(job, msgspec.structs.replace(request, is_printed=prints), settings, launch)
+    _conclude(status, as_json=as_json, file_format=output_format(job.output_format), prints=prints)
 
 
 def _run_on_ray(
@@ -361,12 +372,13 @@ def _conclude(
 
     `end` is the outcome on a job cluster; `where` identifies a long-running cluster.
     """
-    from jobrunner.api.handle import add_resume_note, ran_user_code, result_of, reuse_report
+    from jobrunner.api.handle import add_resume_note, failure_notes, ran_user_code, result_of, reuse_report
     from jobrunner.cli.display import print_result, reading_hint
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
     from jobrunner.errors import JobrunnerError
     from jobrunner.functions.context import is_built_in
+    from jobrunner.protocol.client import limit_note_of
     from jobrunner.protocol.views import job_view
     from jobrunner.spec.file_counts import closing_lines
     from jobrunner.spec.params import unread_warnings
@@ -381,10 +393,12 @@ def _conclude(
     except JobrunnerError as error:
         if status.error and status.error.input:
             error.add_note(position_note(status.error.input))
+        for note in failure_notes(status):
+            error.add_note(note)
         if status.error and ran_user_code(status, status.error.attempt or ""):
             options = ClusterOptions(directory=kept) if kept else where or ClusterOptions()
             error.add_note(f"to replay it locally: jobrunner replay {status.error.attempt}{options.arguments()}")
-        if end is None or end.is_resumable:
+        if end.is_resumable if end else where is not None and not limit_note_of(status):
             add_resume_note(error, status.command)
         if kept:
             error.add_note(f"the logs of masters and workers are kept in {kept}")
@@ -401,6 +415,9 @@ def _conclude(
         print_outcome(end_line(status))
         if hint := reading_hint(status.output, file_format) if file_format else "":
             print(f"jobrunner: to read it: {hint}", file=sys.stderr)
+    if note := limit_note_of(status):
+        sys.stdout.flush()
+        print(f"jobrunner: this was a trial, {note} (--limit)", file=sys.stderr)
 
 
 @contextmanager

@@ -107,6 +107,10 @@ def _find_job(module: ModuleType, name: str, source: str) -> Job:
     value = getattr(module, name, None)
     if isinstance(value, Job):
         return value
+    if (datasets := sys.modules.get("jobrunner.dataset.dataset")) and isinstance(value, datasets.Dataset):
+        raise SpecError(
+            f'TARGET: {name!r} in {source} is a Dataset, not a Job: write `job = dataset.to_job("parquet")`'
+        )
     jobs = [key for key, value in vars(module).items() if isinstance(value, Job)]
     hint = "there is no Job in it: write `job = Job(map=...)`"
     if jobs:

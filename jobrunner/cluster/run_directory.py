@@ -211,3 +211,16 @@ def _is_killed(descriptor: int) -> bool:
         return stat.S_ISREG(os.stat(TEMPORARY, dir_fd=descriptor, follow_symlinks=False).st_mode)
     except OSError:  # The directory is locked or has no `temporary` file.
         return False
+
+
+@contextlib.contextmanager
+def temporary_output() -> Iterator[str]:
+    """Yield a temporary output directory for a job whose result is printed or collected."""
+    directory = Path(tempfile.mkdtemp(prefix=f"{PREFIX}result-"))
+    held = hold(directory)
+    try:
+        mark_temporary(directory)
+        yield os.path.join(directory, "out")
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+        os.close(held)

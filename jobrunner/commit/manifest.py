@@ -46,6 +46,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
     keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
     formats: list[FormatEntry] = []
+    limit: int = 0
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -87,6 +88,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     named_parts: list[Part] = []
     formats: list[FormatEntry] = []  # One per output. In older manifests, the extension identifies the format.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
+    limit: int = 0  # The job was a trial, which read only this many records of each input.
 
     @property
     def outputs(self) -> list[str]:
@@ -129,6 +131,7 @@ def make_record(
     not_promised: Sequence[str] = (),
     keeps_hidden: bool = False,
     formats: Sequence[FormatEntry] = (),
+    limit: int = 0,
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
@@ -142,6 +145,7 @@ def make_record(
         list(not_promised),
         keeps_hidden,
         formats=list(formats),
+        limit=limit,
     )
     _check_files(record.winners, where=f"the winners of {job}")
     return record
@@ -160,6 +164,7 @@ def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False)
         not_promised=plan.output.not_promised,
         keeps_hidden=keeps_hidden,
         formats=plan.output.formats,
+        limit=plan.output.limit,
     )
 
 
@@ -240,6 +245,7 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
         named,
         record.formats,
         _row_schemas(record),
+        limit=record.limit,
     )
 
 

@@ -34,6 +34,12 @@ class BadOutput(TaskError):
     """A pair or row that cannot be written. The field `value` holds its truncated repr."""
 
 
+class RowBatch(msgspec.Struct, frozen=True):
+    """An Arrow record batch that a Dataset emits in place of its rows, so that they keep their types."""
+
+    batch: Any
+
+
 def as_pair(pair: Any) -> tuple[Any, Any]:
     """Return the key and value. Raises BadOutput for an item that is not a pair."""
     if not isinstance(pair, (tuple, list)) or len(pair) != 2:

@@ -22,7 +22,7 @@ from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from fractions import Fraction
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, BinaryIO, cast
 
 import msgspec
@@ -53,6 +53,14 @@ _UNESCAPED = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
 _BYTES = [chr(i) if 32 <= i < 127 and i != 92 else "\\\\" if i == 92 else f"\\x{i:02x}" for i in range(256)]
 
 
+class _WholeLine(str):
+    __slots__ = ()
+
+
+WHOLE_LINE = _WholeLine()  # As the value of all pairs of a part, it makes each key a line of its own, without escapes.
+_WHOLE_LINES = ["str"]  # The types of such a part.
+
+
 class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     """Lines on input, and `key<TAB>value` on output.
 
@@ -71,6 +79,8 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
         return TextWriter(stream)
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
+        if part.types == _WHOLE_LINES:
+            return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
         return _text_pairs(split_lines(part.blocks()), recorded_types(part) if part.types else ("str", "str"))
 
     def check_output_options(self) -> None:
@@ -177,9 +187,18 @@ class TextWriter(NotingWriter):
 
     def __init__(self, stream: BinaryIO) -> None:
         super().__init__(stream, value_types.Notes())
+        self._has_whole_lines = False
+
+    def close(self) -> FileStats:
+        return FileStats(types=json.dumps(_WHOLE_LINES)) if self._has_whole_lines else super().close()
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
         source, count = iter(pairs), 0
+        for first in islice(source, 1):
+            source = chain((first,), source)
+            if type(first) is tuple and len(first) == 2 and first[1] is WHOLE_LINE:
+                self._has_whole_lines = True
+                return LinesWriter(self._file).write_pairs(source)
         while True:
             keys, values = _take_columns(source)
             if not keys.values:
@@ -217,6 +236,8 @@ class LinesWriter(ChunkedWriter):
     def _form(self, key: Any, value: Any) -> bytes:
         line = as_bytes(key) + (b"" if key is None or value is None else self._separator) + as_bytes(value)
         if b"\n" in line:
+            if value is WHOLE_LINE:
+                raise BadOutput(f"{key!r:.200} contains a newline, but must be one line: split it, or write JSON")
             pair = key, value
             raise BadOutput(f"{pair!r:.200} contains a newline, which this output format cannot escape")
         return line

@@ -21,6 +21,7 @@ from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.spec.params import MISSING, TASK_NUMBER, TaskParams, asked
+from jobrunner.spec.stage_counters import refutation_counter, suspicion_counter
 
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
@@ -254,6 +255,18 @@ def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
     if stage not in known:
         raise Fatal(f"broadcast: found {stage!r}, allowed: {', '.join(known) or 'none, the stage has no such edge'}")
     return known[stage]()
+
+
+def suspect(message: str, detail: str = "") -> None:
+    """Fail the job with this message, unless a task of this stage or of a parallel one calls `refute`."""
+    name = suspicion_counter(task().stage, task().partition, message, detail)
+    task().counters[name] = Counter(name, 1)
+
+
+def refute(message: str) -> None:
+    """Prevent the failure that `suspect` announces with this message. See spec/stage_counters.py."""
+    name = refutation_counter(task().stage, message)
+    task().counters[name] = Counter(name, 1)
 
 
 def counter(name: str) -> Counter:

@@ -17,13 +17,19 @@ User modules import this module, so it must not import anything heavy.
 """
 
 import inspect
+from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 _MARK = "__jobrunner_batch__"
 _BLOCKS_MARK = "__jobrunner_blocks__"
 _SPLIT_MARK = "__jobrunner_whole_split__"
 _TASK_MARK = "__jobrunner_whole_task__"
+_STREAM_MARK = "__jobrunner_stream__"
+
+# What a function that is called once per task iterates over. A map function takes records, Arrow record batches, or the
+# batches of shuffle rows that another stage has stored. A reduce function takes (key, values) groups.
+Stream = Literal["records", "batches", "rows", "groups"]
 
 Function = TypeVar("Function")
 
@@ -46,6 +52,30 @@ def whole_split(function: Function) -> Function:
 
 def takes_split(function: Any) -> bool:
     return getattr(function, _SPLIT_MARK, False) is True
+
+
+def streams(stream: Stream) -> Callable[[Function], Function]:
+    """Like `whole_split`, for any kind of stream. This is for jobrunner's own functions."""
+
+    def mark(function: Function) -> Function:
+        setattr(function, _STREAM_MARK, stream)
+        return whole_split(function)
+
+    return mark
+
+
+def stream_of(function: Any) -> Stream:
+    return getattr(function, _STREAM_MARK, "records")
+
+
+def user_functions(function: Any) -> tuple[Any, ...]:
+    """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
+    return getattr(function, "__jobrunner_functions__", (function,))
+
+
+def takes_headers(reduce: Any) -> bool:
+    """Return whether the values of the key None go to every task of this reduce function, where they arrive first."""
+    return getattr(reduce, "__jobrunner_headers__", False) is True
 
 
 def blocks(function: Function) -> Function:

@@ -72,6 +72,11 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
         cached.cache_clear()
 
 
+def class_order() -> tuple[Sequence[int], int]:
+    """Return the arguments of `order_classes` that are in effect."""
+    return _order
+
+
 class _Removed:
     def __new__(cls, *arguments: Any) -> Any:
         raise BadValue("reused map output has an instance of a class that no longer exists; run without --resume")

@@ -6,6 +6,7 @@ These fold values incrementally, so a fold can be suspended and resumed at any p
     merge(left, right)   combination of two partial results; `left` is from earlier rows
     finish(partial)      final result
 
+Sum, Mean, Min, Max and Distinct take a field name in `Dataset` aggregations.
 Collect and Each do not fold, and are called once per key instead.
 
 kernels/fold.py implements the same folds on whole columns. Values that columns cannot represent, such as ints beyond 64
@@ -54,12 +55,17 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         """Combine one or more partial results, in row order. Raises TypeError."""
         return reduce(self.merge, partials)
 
+    def gather(self, values: list[Any]) -> Any:
+        """Return the partial result for one or more mapped values, in row order. Raises TypeError."""
+        return self.fold(list(map(self.first, values)))
+
     def finish(self, partial: Any) -> Any:
         """Convert a partial result to the final result."""
         return partial
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
         """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
+        refuse_field("reducer", self)
         total, seen = None, False
         for value in values:
             total = self.take(key, total, value) if seen else self.start(key, value)
@@ -87,6 +93,25 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
 
 
+class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
+    """A reducer that, in `Dataset` aggregations, can read one `field` of each row. It then skips None, as SQL does."""
+
+    field: str | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.field, str | None):
+            raise SpecError(f"{type(self).__name__}: found {self.field!r}, allowed: the name of one field, or nothing")
+
+
+def refuse_field(key: str, reducer: Any) -> None:
+    """Raise SpecError if a reducer that receives the values of pairs names a field."""
+    if isinstance(reducer, FieldReducer) and reducer.field is not None:
+        raise SpecError(
+            f"{key}: found {reducer}, allowed: a field name only in Dataset.groupby(...).aggregate(...); "
+            f"yield the field as the value, and use {type(reducer).__name__}()"
+        )
+
+
 def _number(value: Any) -> Any:
     """Return a value as an initial sum. numpy ints are converted to int, because their sums wrap on overflow."""
     total = 0 + value
@@ -108,7 +133,16 @@ def _added(left: Any, right: Any) -> Any:
     return _NAN if type(total) is float and total != total else total
 
 
-class Sum(BuiltinReducer, frozen=True):
+def _total(values: list[Any]) -> Any:
+    """Return the sum of mapped values. Raises TypeError."""
+    if type(values[0]) in (int, float):
+        total = sum(values)
+        if type(total) in (int, float) and total == total:
+            return total
+    return reduce(_added, map(_number, values))
+
+
+class Sum(FieldReducer, frozen=True):
     """The sum, using Python's `+`. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
 
     Floats are added in map output order, in groups that depend on the data. The result is reproducible across runs, but
@@ -120,6 +154,9 @@ class Sum(BuiltinReducer, frozen=True):
 
     def merge(self, left: Any, right: Any) -> Any:
         return _added(left, right)
+
+    def gather(self, values: list[Any]) -> Any:
+        return _total(values)
 
 
 class Count(BuiltinReducer, frozen=True):
@@ -134,6 +171,9 @@ class Count(BuiltinReducer, frozen=True):
 
     def merge(self, left: Any, right: Any) -> Any:
         return left + right
+
+    def gather(self, values: list[Any]) -> Any:
+        return len(values)
 
 
 def _holds_nan(values: list[Any]) -> bool:
@@ -163,7 +203,7 @@ def _without_nans(values: list[Any]) -> list[Any]:
     return [value for value in values if not _holds_nan([value])] if _holds_nan(values) else values
 
 
-class Min(BuiltinReducer, frozen=True):
+class Min(FieldReducer, frozen=True):
     """The smallest value according to `<`. Ties go to the earliest value.
 
     Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
@@ -176,7 +216,7 @@ class Min(BuiltinReducer, frozen=True):
         return self.fold([left, right])
 
 
-class Max(BuiltinReducer, frozen=True):
+class Max(FieldReducer, frozen=True):
     """The largest value according to `>`. Ties go to the earliest value.
 
     Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
@@ -189,7 +229,7 @@ class Max(BuiltinReducer, frozen=True):
         return self.fold([left, right])
 
 
-class Mean(BuiltinReducer, frozen=True):
+class Mean(FieldReducer, frozen=True):
     """The arithmetic mean: the result of `Sum` divided by the number of values.
 
     The result is a float for ints and floats, a Decimal for Decimals, and a Fraction for Fractions.
@@ -201,6 +241,9 @@ class Mean(BuiltinReducer, frozen=True):
     def merge(self, left: Any, right: Any) -> tuple[Any, int]:
         return _added(left[0], right[0]), left[1] + right[1]
 
+    def gather(self, values: list[Any]) -> tuple[Any, int]:
+        return _total(values), len(values)
+
     def finish(self, partial: Any) -> Any:
         total, count = partial
         if type(total) is Decimal:
@@ -208,7 +251,7 @@ class Mean(BuiltinReducer, frozen=True):
         return total / count
 
 
-class Distinct(BuiltinReducer, frozen=True):
+class Distinct(FieldReducer, frozen=True):
     """The number of distinct values for each key. The count is exact and uses bounded memory.
 
     Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs.
@@ -253,7 +296,6 @@ class TopK(BuiltinReducer, frozen=True):
         return [value]
 
     def gather(self, values: list[Any]) -> list[Any]:
-        """Return the partial result for values in map output order. Raises TypeError."""
         ordered = sorted(_without_nans(values), reverse=True)  # Stable even in reverse.
         return (ordered or values)[: self.count]
 

@@ -27,7 +27,16 @@ import msgspec
 
 from jobrunner.errors import TaskError
 from jobrunner.functions.context import PROGRESS_S, task
-from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split, takes_task
+from jobrunner.functions.decorators import (
+    Stream,
+    has_slot_setup,
+    is_async,
+    is_batch,
+    stream_of,
+    takes_blocks,
+    takes_split,
+    takes_task,
+)
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count
 from jobrunner.functions.slot_state import slot_state
@@ -65,6 +74,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
     per_task: bool = False  # A batch function that is called once, with an iterator of batches, and yields tables.
+    stream: Stream = "records"  # What a `whole` function iterates over.
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -260,6 +270,7 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
         counted,
         is_async(instance),
         per_task=takes_task(instance),
+        stream=stream_of(instance),
     )
 
 
@@ -330,6 +341,6 @@ def prepare_map(step: Any) -> UserFunction:
 
 def function_name(function: Any) -> str:
     """Return a function's display name, such as `words (wordcount.py:4)`."""
-    name = getattr(function, "__qualname__", None) or type(function).__qualname__
+    name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None) or type(function).__qualname__
     code = getattr(function, "__code__", None)
     return f"{name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})" if code else str(name)

@@ -113,20 +113,30 @@ def _pieces(number: int, file: InputFile) -> list[FileRange]:
 
 def _plan_stage_splits(
     spec: JobSpec, files: Sequence[InputFile], settings: Settings, uncut: Container[int]
-) -> tuple[Splits, dict[str, int]]:
-    """Return the job's splits, and how many of them each stage without parents reads. `files` are sorted by input."""
+) -> tuple[Splits, dict[str, int], dict[int, int]]:
+    """Return the job's splits, how many of them each stage without parents reads, and the record limits of splits.
+
+    `files` are sorted by input.
+    """
     roots = [node for node in spec.stages if not node.parents]
-    each = []
+    splits, counts, limits = list[list[FileRange]](), dict[str, int](), dict[int, int]()
     for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
-        own = [_source_splits(spec, source, files, settings.input, uncut) for source in range(node.first_source, end)]
-        each.append([split for some in own for split in some if split] or [[]])
-    counts = {node.name: len(some) for node, some in zip(roots, each, strict=True)}
-    return Splits.pack(split for some in each for split in some), counts
+        first = len(splits)
+        for source in range(node.first_source, end):
+            own = [split for split in source_splits(spec, source, files, settings.input, uncut) if split]
+            if spec.first_splits and own:
+                count, records = spec.first_splits[source]
+                own, limits[len(splits) + count - 1] = own[:count], records
+            splits += own
+        splits += [] if len(splits) > first else [[]]
+        counts[node.name] = len(splits) - first
+    return Splits.pack(splits), counts, limits
 
 
-def _source_splits(
+def source_splits(
     spec: JobSpec, source: int, files: Sequence[InputFile], section: InputSection, uncut: Container[int]
 ) -> Iterable[list[FileRange]]:
+    """Return the splits of one input, in order."""
     own = {number: file for number, file in enumerate(files) if file.source == source}
     if any(file.split is not None for file in own.values()):
         return [[FileRange(number, 0, 1)] for number in own]
@@ -180,6 +190,7 @@ _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
 _LOGGED_SHARE = 16
 _NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side stage.
+_LABEL_CHARS_MAX = 500
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 
 
@@ -260,6 +271,7 @@ def build_job(
         hosts=_host_rules(plan, settings),
         large=_large_blobs(plan_blob, code, spools, settings.limits) or msgspec.UNSET,
         keeps=_keeps(plan),
+        labels={StageName(node.name): _shortened(node.label) for node in spec.stages},
     )
     return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit, spools)
 
@@ -286,6 +298,11 @@ def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequ
     packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
     paths = group_inputs(files, packed)
     return msgspec.structs.replace(plan, inputs=files, splits=packed, stages=list(stages.values()), input_paths=paths)
+
+
+def _shortened(label: str) -> str:
+    label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
+    return label if len(label) <= _LABEL_CHARS_MAX else f"{label[: _LABEL_CHARS_MAX - 3]}..."
 
 
 def _foldable_reducers(spec: JobSpec, plan: JobPlan) -> int:
@@ -322,7 +339,7 @@ def build_plan(
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
     files, compression = listing.files, settings.output.compression
-    splits, split_counts = _plan_stage_splits(spec, files, settings, uncut)
+    splits, split_counts, split_limits = _plan_stage_splits(spec, files, settings, uncut)
     tasks_max = settings.limits.tasks_max
     if len(splits) > tasks_max and sum(spec.map_tasks) > tasks_max:
         raise SpecError(f"mappers: found {len(splits)} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
@@ -359,6 +376,7 @@ def build_plan(
         inputs=list(files),
         input_paths=group_inputs(files, splits),
         splits=splits,
+        split_limits=tuple(split_limits.items()),
         stages=stages,
         sources=tuple(sources),
         brings_files=brings_files,
@@ -386,6 +404,7 @@ def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compressi
         not_promised=target.not_promised,
         has_sentinel=True,
         hides_parts=True,
+        limit=spec.limit,
         is_on_overlay=is_on_overlay(target.url),
         is_printed=spec.is_printed,
     )

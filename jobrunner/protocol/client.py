@@ -217,6 +217,8 @@ class SubmitJob(
     hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
     large: tuple[LargeBlob, ...] | msgspec.UnsetType = msgspec.UNSET  # Unset if there are none. From log level 4.
     keeps: Keeping | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 4, and if the job keeps nothing.
+    # The user's functions in each stage, for display. The masters also total these stages' rows. Needs log level 4.
+    labels: dict[StageName, str] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def large_blobs(self) -> tuple[LargeBlob, ...]:
@@ -287,6 +289,7 @@ class StageStatus(Value, frozen=True, omit_defaults=True):
     # The next two are empty for linear jobs and in job lists, because older clients reject them.
     edges: tuple[Edge, ...] = ()
     output: str = ""  # The output that a final stage writes.
+    label: str = ""  # As in SubmitJob. Empty in job lists.
 
 
 NO_ACCESS_ERROR = "no_access"  # JobError kind: no worker can access a path or fetch map output.
@@ -383,6 +386,19 @@ class JobStatus(Message, frozen=True, omit_defaults=True, rename={"resources": "
     def commit_lacks_lock(self) -> bool:
         """Return whether the job is committing without holding its lock. Such a job can still be killed."""
         return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
+
+
+_LIMIT_NOTE = "limited to the first "
+
+
+def limit_note(limit: int) -> str:
+    """Return the warning in the status of a trial, which has the option `limit`."""
+    return f"{_LIMIT_NOTE}{limit} record{'s' * (limit != 1)} of each source"
+
+
+def limit_note_of(status: JobStatus) -> str:
+    """Return the warning of a trial, or "" for a full run."""
+    return next((note for note in status.not_promised if note.startswith(_LIMIT_NOTE)), "")
 
 
 class GetJob(Message, frozen=True):

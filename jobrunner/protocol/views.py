@@ -35,6 +35,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.values import JobSkew, Message, Priority, ResourceRequest, ShownPartition, TaskKind, Value
 from jobrunner.protocol.worker import Winner
 from jobrunner.spec.reuse_counters import reused_counter
+from jobrunner.spec.stage_counters import stage_totals
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
 DEPRECATED = msgspec.Meta(extra_json_schema={"deprecated": True})  # Marks the old name of a field.
@@ -64,6 +65,10 @@ class StageView(View, frozen=True):
     `edges` lists the stages that this one reads, and `output` names the output that it writes. Both are empty in job
     lists, and for a linear job, where each stage reads the previous one. `reused` counts the finished tasks whose
     output comes from an earlier run.
+
+    `label` names the user's functions in the stage. `rows` and `bytes` total what its finished tasks have written,
+    after combining, and `input_rows` and `input_bytes` what they have read of the job's input. All five are null in job
+    lists.
     """
 
     name: str
@@ -76,6 +81,11 @@ class StageView(View, frozen=True):
     edges: tuple[Edge, ...] = ()
     output: str | None = None
     reused: int = 0
+    label: str | None = None
+    rows: int | None = None
+    bytes: int | None = None
+    input_rows: int | None = None
+    input_bytes: int | None = None
 
 
 class PhaseView(View, frozen=True):
@@ -229,9 +239,10 @@ def _time(unix_ms: int | None) -> str | None:
 def _stage_view(stage: StageStatus, counters: dict[str, int]) -> StageView:
     attempts = {**dict.fromkeys(_ATTEMPT_KEYS, 0), **stage.attempts}
     run_s, output = _quartiles(stage.run_times), stage.output or None
+    totals = msgspec.structs.asdict(stage_totals(stage.name, counters)) if stage.label else {}
     return StageView(
         stage.name, stage.kind, stage.tasks, stage.done, stage.running, attempts, run_s, stage.edges, output,
-        reused=counters.get(reused_counter(stage.name), 0),
+        reused=counters.get(reused_counter(stage.name), 0), label=stage.label or None, **totals,
     )  # fmt: skip
 
 

@@ -20,6 +20,7 @@ from jobrunner.protocol.values import (
     Weights,
     WorkerLoad,
 )
+from jobrunner.spec.stage_counters import total_counters
 
 # --- agent to master -------------------------------------------------------------------------------------------------
 
@@ -174,6 +175,15 @@ class BlockOffer(Value, frozen=True):
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     input_digest: Natural = 0  # As in MapDone.
     weights: Weights | None = None  # Without keys, because block files do not contain them.
+
+
+def written_counters(item: MapDone | OutputDone | BlockOffer) -> dict[str, int]:
+    """Return the counters that add a finished task to the totals of its stage."""
+    if isinstance(item, OutputDone):
+        rows, size = sum(file.records for file in item.files), sum(file.bytes for file in item.files)
+    else:
+        rows, size = item.rows, item.bytes
+    return total_counters(item.attempt.stage, item.counters, rows=rows, bytes=size)
 
 
 class OfferBlocks(Message, frozen=True):

@@ -16,6 +16,7 @@ from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
+from jobrunner.formats.limit import RecordBudget
 from jobrunner.formats.outputs import PartWriter, writing
 from jobrunner.formats.rows import RowBuffer
 from jobrunner.formats.spool import Workspace
@@ -48,9 +49,10 @@ class MapInput(Protocol):
 
 
 class Split:
-    """A list of byte ranges in the job's input files."""
+    """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read."""
 
-    def __init__(self, plan: JobPlan, ranges: list[FileRange], task: Task, bad: BadRecords) -> None:
+    def __init__(self, plan: JobPlan, ranges: list[FileRange], task: Task, bad: BadRecords, limit: int = 0) -> None:
+        self._budget = RecordBudget(limit) if limit else None
         self._plan, self._ranges, self._task, self.bad = plan, ranges, task, bad
         self._counters: dict[str, int] = {}
         if files := len(
@@ -75,10 +77,13 @@ class Split:
     def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
         """Open each chunk, after setting `task().split` and the bad-record policy."""
         files, task = self._plan.inputs, self._task
+        budget = self._budget
         for file_range in self._ranges:
+            if budget and not budget.left:
+                return
             task.split = split_info(files, file_range)
             plan = self.bad.plan = self._plan.input_of(file_range.file)
-            yield open_file_range(
+            yield (budget.open_file_range if budget else open_file_range)(
                 plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
             )
 
@@ -104,6 +109,11 @@ class StepOutput:
 
     def batches(self) -> Iterator[RecordReader]:
         yield _PairSource(self._runs)
+
+    def rows(self) -> Iterator[Any]:
+        """Yield the batches of shuffle rows, without decoding them."""
+        for run in self._runs:
+            yield from run.batches()
 
     def counters(self, records: int) -> dict[str, int]:
         return {}
@@ -194,7 +204,8 @@ class TaskStorage:
     """Access to an attempt's input split and output part. `run_inline` substitutes in-memory lists for these files."""
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
-        return Split(plan, plan.splits[plan.split_of(task.attempt_id)], task, bad)
+        split = plan.split_of(task.attempt_id)
+        return Split(plan, plan.splits[split], task, bad, dict(plan.split_limits).get(split, 0))
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
         return committer_for(plan).open_attempt(

@@ -22,6 +22,7 @@ from jobrunner.formats.lines import BatchReader, count_lines
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
 from jobrunner.functions.context import Task, running
+from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, prepare_map
@@ -31,6 +32,7 @@ from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import FinalOutputs, SidePartitions
+from jobrunner.runtime.repartition import ForwardRows, sampled_cuts
 from jobrunner.runtime.user_code import (
     ProgressMeter,
     RecordCursor,
@@ -104,6 +106,7 @@ def _map_to_blocks(
     results = mapper.tables() if mapper.function.batch else mapper.results()
     if plan.named_outputs and (code.combine is not None or code.partition is not None):
         results = side.named.only_in(results)
+    cuts = sampled_cuts(shuffle.reducers) if isinstance(code.map, ForwardRows) and code.map.by_range else shuffle.cuts
     writer = MapOutputWriter(
         run.scratch,
         block_file(run.directory + "/blocks", attempt, token),
@@ -112,12 +115,13 @@ def _map_to_blocks(
         shuffle.reducers,
         shuffle,
         combiner_of(code),
-        None if shuffle.cuts is not None else code.partition,
+        None if cuts is not None else code.partition,
         is_reduced=code.reduce is not None,
-        cuts=shuffle.cuts,
+        cuts=cuts,
         groups=Groups(StepTimer(mapper.task.progress)),
+        has_headers=takes_headers(code.reduce),
     )
-    mapper.write_to(writer, results)
+    mapper.write_to(writer, results, forwards_rows=isinstance(code.map, ForwardRows))
     mapper.task.progress()
     side_partitions, has_side_rows = side.partitions(mapper.bad.lines())
     if writer.empty and not has_side_rows:  # Write no file: reducers skip outputs of 0 bytes.
@@ -156,12 +160,14 @@ class MapRunner:
         self._records = 0
         self._written = 0  # Records that the meter has not counted.
 
-    def write_to(self, writer: MapOutputWriter, results: Iterator[Any]) -> None:
-        """Write `tables()` or `results()` to the shuffle. Errors include the record position."""
+    def write_to(self, writer: MapOutputWriter, results: Iterator[Any], *, forwards_rows: bool = False) -> None:
+        """Write `tables()`, `results()` or the input's own rows to the shuffle. Errors include the record position."""
         with self.locate_errors():
             if self.function.batch:
                 for table in results:
                     self._written += writer.add_table(table)
+            elif forwards_rows:
+                self._written += sum(map(writer.add_rows, self._rows()))
             elif self.function.counted:
                 self._written += writer.add_counted(results, self.task.progress)
             else:
@@ -176,7 +182,8 @@ class MapRunner:
             elif self.function.batch:
                 self._written += outputs.write_tables(self.tables())
             else:
-                outputs.write(self._meter.watch(self.results()))
+                records = outputs.write(self._meter.watch(self.results()))
+                self._written = max(0, records - self._meter.count)  # The meter counts a RowBatch as one.
 
     def results(self) -> Iterator[Any]:
         """Yield the results of setup(), of the function for each record, and of close().
@@ -244,8 +251,17 @@ class MapRunner:
         self.task.split = self._whole_split
 
     def _map_split(self) -> Iterator[Iterable[Any]]:
-        """Call a whole-split function with all records of the split."""
-        yield items_of(self.function.call(read_once(self._steps())), counted=self.function.counted)
+        """Call a whole-split function with all records of the split, or with the stream that it asks for."""
+        stream = self.function.stream
+        items = (
+            self._rows() if stream == "rows" else self._batches() if stream == "batches" else read_once(self._steps())
+        )
+        yield items_of(self.function.call(items), counted=self.function.counted)
+
+    def _rows(self) -> Iterator[Any]:
+        for rows in cast(StepOutput, self._input).rows():
+            yield rows
+            self.task.progress()
 
     def _map_records(self, watch: Callable[[Iterable[Any]], Iterator[Any]]) -> Iterator[Iterable[Any]]:
         function = self.function
@@ -320,13 +336,17 @@ class MapRunner:
                     yield (positions, index, [copy_if_mutable(record) if keeps else record]), record
 
     def _map_batches(self) -> Iterator[Any]:
+        for batch in self._batches():
+            yield self.function.table(batch)
+
+    def _batches(self) -> Iterator[Any]:
         for source in self._input.batches():
             blocks = self.function.blocks and hasattr(source, "blocks")
             for batch in phased("read", cast("BatchReader", source).blocks() if blocks else source.batches()):
                 self._cursor.enter(source)
-                yield self.function.table(batch)
-                self._cursor.leave()
                 self._records += count_lines(batch) if isinstance(batch, bytes) else len(batch)
+                yield batch
+                self._cursor.leave()
                 self.task.progress()
         self._leave_input()
 

@@ -22,7 +22,7 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
 from jobrunner.errors import Fatal
-from jobrunner.formats.outputs import BadOutput, PartWriter, describe, writing_rows
+from jobrunner.formats.outputs import BadOutput, PartWriter, RowBatch, describe, writing_rows
 from jobrunner.formats.registry import row_output
 from jobrunner.formats.rows import RowBuffer, as_bad_output
 from jobrunner.formats.spool import Spool, Workspace
@@ -171,12 +171,14 @@ class FinalOutputs:
     # --- the result ---
 
     def write(self, results: Iterable[Any]) -> int:
-        """Write pairs or rows, and return their number. The first item decides which they are."""
+        """Write pairs, rows or RowBatches, and return the number of records. The first item decides which they are."""
         rest = iter(results)
         first = next(rest, _NOTHING)
         if first is _NOTHING:
             return self._write_nothing()
         items = chain((first,), rest)
+        if type(first) is RowBatch:
+            return self._write_rows(lambda buffer: deque(map(buffer.add_table, (one.batch for one in items)), 0))
         if is_row(first) or (self._expects_rows and not is_pair(first)):
             return self._write_rows(lambda buffer: buffer.add_all(items))
         with self.writing_pairs() as writer:

@@ -42,6 +42,7 @@ _NO_MODULE = (
     "your own modules ship with the job if an import statement names them)"
 )
 _BAD_RECORD = "(input.bad_records = skip ignores such records; keep also writes them to _bad_records/)"
+_BLAMED = "__jobrunner_record__"
 _QUICK_S = 0.001  # A faster step doubles the step size.
 _SLOW_S = 0.05  # A slower step resets the step size to 1.
 _STEP_MAX = 4_096
@@ -195,6 +196,14 @@ def original_error(error: BaseException) -> BaseException:
     return cause if isinstance(cause, StopIteration) and str(error) == "generator raised StopIteration" else error
 
 
+def blame_record(error: BaseException, record: Any, *, is_current: bool = True) -> None:
+    """Make the failure report show `record`, the argument of a function that follows others in its stage.
+
+    Unless it `is_current`, the task has read further records since, so the report has no position.
+    """
+    error.__dict__.setdefault(_BLAMED, (_shown_record(record), is_current))
+
+
 def describe_failure(error: BaseException) -> FailureReport:
     """Build the failure report for an error that terminated an attempt."""
     position, record = None, ""
@@ -205,9 +214,10 @@ def describe_failure(error: BaseException) -> FailureReport:
         if isinstance(error, BadRecord):
             error.add_note(_BAD_RECORD)
     error = original_error(error)
+    record, is_current = error.__dict__.get(_BLAMED, (record, True))
     if isinstance(error, ModuleNotFoundError):
         error.add_note(_NO_MODULE)
-    return FailureReport(_cause(error), summary(error), user_traceback(error), position, record)
+    return FailureReport(_cause(error), summary(error), user_traceback(error), position if is_current else None, record)
 
 
 def summary(error: BaseException) -> str:

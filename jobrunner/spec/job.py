@@ -47,6 +47,7 @@ class StageNode(msgspec.Struct, frozen=True):
     has_builtin_reducer: bool = False  # Its partial results can be folded, so skewed partitions can be split.
     output: str = ""  # The output that it writes, or "" if other stages read it.
     output_format: PlannedFormat = None  # None means the job's output format.
+    label: str = ""  # The user's functions that it runs, for display.
 
 
 class InputSpec(msgspec.Struct, frozen=True):
@@ -70,6 +71,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
     map_tasks: tuple[int, ...] = ()  # For each input of files. With 0 or none, `input.split_bytes` decides.
+    limit: int = 0  # Records to read of each input. 0: all.
+    first_splits: tuple[tuple[int, int], ...] = ()  # With a limit, for each input: splits, and records of the last one.
     on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
     output_format: PlannedFormat = "text"
     named_outputs: dict[str, PlannedFormat] = {}  # The outputs that functions write with `named_output`.

@@ -6,22 +6,20 @@ Only the I/O differs from a real run: splits are lists of records, and output pa
 """
 
 import logging
-import tempfile
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
-from pathlib import Path
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import msgspec
 
+from jobrunner.api.inline import LocalJob
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
 from jobrunner.api.shipping.pickling import pack_snapshot, snapshot_of, step_codes
 from jobrunner.api.submission import HASH_VERSION, make_request, validate
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.errors import Fatal, SpecError
+from jobrunner.errors import SpecError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.outputs import as_pair
@@ -33,27 +31,18 @@ from jobrunner.formats.values.rows import field_names
 from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
-from jobrunner.functions.pickling import register_classes
-from jobrunner.functions.slot_state import new_slot, random_state_kept
-from jobrunner.functions.total_order import TotalOrder
-from jobrunner.ids import AttemptId, job_id_from_number
+from jobrunner.ids import job_id_from_number
 from jobrunner.planner.build import build_plan, input_plans
-from jobrunner.planner.code_bundle import open_code
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
-from jobrunner.protocol.worker import MapDone, OutputDone, Start
+from jobrunner.protocol.worker import Start
 from jobrunner.runtime.inputs import MapInput, TaskStorage
-from jobrunner.runtime.job_code import JobCode
-from jobrunner.runtime.loading.side_files import files_here
-from jobrunner.runtime.random_numbers import advance_generators, draw_seeds, generators_borrowed
-from jobrunner.runtime.replay import LocalAttempts
-from jobrunner.spec.file_counts import too_many_bad_records
+from jobrunner.runtime.random_numbers import advance_generators, draw_seeds
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.blobs import Spools
 from jobrunner.storage.listing import Listing
-from jobrunner.testing.rollback import Checkpoint
 
 logger = logging.getLogger(__name__)
 
@@ -98,25 +87,13 @@ def run_inline(
     spools = Spools(_SETTINGS.limits.job_data_bytes_max)
     packed = pack_snapshot(job, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
     lists = _Lists([split for _, split in splits], job)
-    register_classes(snapshot.classes)
-    isolated = Checkpoint(snapshot).isolated
-    with (
-        random_state_kept(),  # Each task reseeds the generators.
-        generators_borrowed(snapshot.generators.values()),
-        files_here(open_code(packed).files),
-        tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
-    ):
-        with isolated():
+    local = LocalJob(job, snapshot, packed)
+    with local.entered():
+        with local.isolated():
             plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
-        attempts = LocalAttempts(JobCode(plan, "", step_codes(job)), Path(home), storage=lists)
-        with isolated() if job.keeps_processes else nullcontext(), new_slot():
-            totals = _run_all(attempts.run if job.keeps_processes else isolated()(attempts.run), plan)
-    if changed := snapshot.changed_values():
-        warning = "%s: a task may have changed this object, which run_inline cannot undo; compare with Job.run()"
-        logger.warning(warning, ", ".join(changed))
+        local.run(plan, lists)
     advance_generators(snapshot.values())
-    if message := too_many_bad_records(totals, plan.input.bad_records_max):
-        raise Fatal(message)
+    totals = local.counters
     for warning in unread_warnings(totals):
         logger.warning("%s", warning)
     if counters is not None:
@@ -156,7 +133,7 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
     )
     spec = validate(job, msgspec.structs.replace(request, is_printed=job.output_format == "text"))
     cuts = None
-    if isinstance(job.first.partition, TotalOrder):
+    if job.samples_input:
         reading = input_plans(spec, _SETTINGS)[0]
         first = step_codes(job)[0]
         cuts = cuts_of_sample(first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
@@ -171,35 +148,6 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         cuts=cuts,
     )
     return msgspec.structs.replace(plan, seeds=draw_seeds())
-
-
-def _run_all(run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> Counter[str]:
-    """Run all tasks stage by stage and return the counter totals.
-
-    As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py).
-    """
-    totals: Counter[str] = Counter()
-    schemas, written = dict[str, str](), dict[AttemptId, list[OutputFile]]()
-
-    def run_and_widen(attempt: AttemptId) -> MapDone | OutputDone:
-        done = run(attempt, schemas=schemas)
-        if isinstance(done, OutputDone):  # A writer either widens the given schema or raises.
-            written[attempt] = done.files
-            schemas.update({file.output: file.schema for file in done.files if file.schema})
-        return done
-
-    def is_narrow(files: list[OutputFile]) -> bool:
-        own = {file.output: "" for file in files if file.records} | {
-            one.output: one.schema for one in files if one.schema
-        }
-        return any(schema != schemas.get(output, "") for output, schema in own.items())
-
-    for stage in plan.stages:
-        for partition in range(stage.tasks):
-            totals.update(run_and_widen(AttemptId(plan.job, stage.name, partition, 0)).counters)
-    for attempt in [attempt for attempt, files in written.items() if is_narrow(files)]:
-        run_and_widen(msgspec.structs.replace(attempt, attempt=1))
-    return totals
 
 
 class _Lists(TaskStorage):

@@ -117,7 +117,8 @@ def step_codes(job: JobDefinition) -> list[StepCode]:
     maps = tuple(source.map for source in job.sources)
     if len(set(map(id, maps))) > 1:
         first = msgspec.structs.replace(first, maps=maps)
-    return [msgspec.structs.replace(first, formats=_custom_formats(job)), *later]
+    added = (StepCode(step.map, step.reduce, step.combine) for step in job.added_steps)
+    return [msgspec.structs.replace(first, formats=_custom_formats(job)), *later, *added]
 
 
 def _custom_formats(job: JobDefinition) -> dict[int | str, Any]:

@@ -11,10 +11,10 @@ import json
 from collections.abc import Sequence
 
 from jobrunner import big_integers
-from jobrunner.ids import AttemptId, SessionId, Token
+from jobrunner.ids import AttemptId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master.apply import access, lost_output
-from jobrunner.master.state.commands import HOSTS_LEVEL, LATE_KILL_LEVEL, Placement
+from jobrunner.master.state.commands import GRAPH_LEVEL, HOSTS_LEVEL, LATE_KILL_LEVEL, Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
@@ -22,8 +22,19 @@ from jobrunner.master.state.resources import grow_memory, size_at, task_resource
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
 from jobrunner.protocol.client import AttemptInfo, JobError
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
-from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, Verdict
+from jobrunner.protocol.worker import (
+    BlockOffer,
+    CommitTaskDone,
+    Denial,
+    Ended,
+    Failed,
+    MapDone,
+    OutputDone,
+    Verdict,
+    written_counters,
+)
 from jobrunner.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
+from jobrunner.spec.stage_counters import confirmed_suspicion
 
 # --- schema unification -----------------------------------------------------------------------------------------------
 # All tables of an output end up with one schema, although each task writes its table independently.
@@ -226,6 +237,7 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
               written=job.written.bytes - before)  # fmt: skip
     if not job.is_counted:
         _count(state, job, stage, reporter, item)
+    _check_suspicions(state, job, stage)
     return Verdict.WON
 
 
@@ -235,6 +247,8 @@ def _count(
     """Add a task's counters to the job's. Fail the job if it has skipped too many records."""
     names = len(job.counters)
     job.add_counters(item.counters)
+    if stage.spec.name in (job.submit.labels or ()):
+        job.add_counters(written_counters(item))
     if state.level >= HOSTS_LEVEL and len(job.counters) > names and (text := counters_error(job.counters)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
     if stage.spec.locations:
@@ -243,6 +257,15 @@ def _count(
         count_locality(state, job, stage, item.attempt.partition, worker)
     if text := job.bad_records_error():
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
+
+
+def _check_suspicions(state: MasterState, job: JobRecord, stage: Stage) -> None:
+    """Once a stage is complete, fail the job if a task has suspected a mistake that no other has refuted."""
+    if not stage.complete or state.level < GRAPH_LEVEL:
+        return
+    parents = {str(name): [edge.source for edge in one.spec.inputs] for name, one in job.stages.items()}
+    if found := confirmed_suspicion(parents, {name for name, one in job.stages.items() if one.complete}, job.counters):
+        state.fail_job(job, JobError(EndCause.FATAL, found[1], str(TaskId(job.submit.job, StageName(found[0]), 0))))
 
 
 def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone | BlockOffer) -> bool:
@@ -317,6 +340,7 @@ def _record_output(
         if item.weights is not None and stage.spec.kind == TaskKind.MAP:
             stage.sizes = stage.sizes or PartitionSizes()
             stage.sizes.add(item.weights, item.bytes)
+    _check_suspicions(state, job, stage)
     if stage.complete and stage.spec.kind == TaskKind.MAP and not job.ended:
         job.split_skewed(stage)
     return True

@@ -87,6 +87,8 @@ def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
         job = msgspec.structs.replace(job, large=msgspec.UNSET)  # `check_level` has rejected jobs that have any.
     if level < RESUME_LEVEL:
         job = msgspec.structs.replace(job, keeps=msgspec.UNSET)
+    if level < GRAPH_LEVEL:
+        job = msgspec.structs.replace(job, labels=msgspec.UNSET)
     if level < HOSTS_LEVEL:
         job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
     is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations

@@ -170,6 +170,7 @@ def job_status(
         error = reword_fields(error, "message")
     cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
     with_graph = not (in_list or is_linear(job.submit.stages))
+    labels = {} if in_list else job.submit.labels or {}
     return JobStatus(
         job.submit.job,
         job.submit.name,
@@ -178,7 +179,7 @@ def job_status(
         job.submit.output,
         job.submit.submitted_ms,
         job.finished_ms,
-        [_stage_status(state, stage, with_graph=with_graph) for stage in job.stages.values()],
+        [_stage_status(state, one, labels.get(name, ""), with_graph=with_graph) for name, one in job.stages.items()],
         dict(sorted(job.counters.items())),
         error,
         job.cleaned_up,
@@ -222,7 +223,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     return msgspec.structs.replace(status, counters={OMITTED: len(status.counters)})
 
 
-def _stage_status(state: MasterState, stage: Stage, *, with_graph: bool) -> StageStatus:
+def _stage_status(state: MasterState, stage: Stage, label: str, *, with_graph: bool) -> StageStatus:
     attempts = dict(stage.ends)
     attempts["started"] = stage.started
     attempts["lost"] = stage.ends.get(EndCause.LOST_WORKER, 0)
@@ -234,7 +235,7 @@ def _stage_status(state: MasterState, stage: Stage, *, with_graph: bool) -> Stag
     spec = stage.spec
     edges, output = (spec.edges, spec.output if spec.final else "") if with_graph else ((), "")
     return StageStatus(spec.name, spec.kind, spec.tasks, stage.done, running, attempts, tuple(stage.run_times), edges,
-                       output)  # fmt: skip
+                       output, label)  # fmt: skip
 
 
 def _skew(job: JobRecord) -> JobSkew | None:

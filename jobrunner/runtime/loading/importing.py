@@ -51,9 +51,14 @@ def importing() -> Iterator[None]:
         sys.argv = arguments
 
 
+def is_importing() -> bool:
+    """Return whether a worker is importing a job's modules in this process."""
+    return _IMPORTING in os.environ
+
+
 def refuse_during_import() -> None:
     """Raise SpecError if a worker is importing a job's modules. Otherwise every worker would resubmit the job."""
-    if _IMPORTING in os.environ:
+    if is_importing():
         raise SpecError(f"cannot start a job or cluster during a worker's import: {FIX}")
 
 

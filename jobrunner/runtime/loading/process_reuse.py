@@ -25,6 +25,8 @@ from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, Metho
 from typing import Any
 
 from jobrunner.functions import reducers
+from jobrunner.functions.decorators import user_functions
+from jobrunner.runtime import repartition
 from jobrunner.runtime.loading.fingerprint import ATOMS, global_names, look_up, operations
 from jobrunner.runtime.random_numbers import global_generator_name
 from jobrunner.words import WordCounter
@@ -50,7 +52,7 @@ _ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE
 
 def may_leave_state(functions: Iterable[Any]) -> bool:
     """Return False only if calling these functions cannot affect a later task in the same process."""
-    waiting = [one for one in functions if not _is_built_in(one)]
+    waiting = [one for function in functions for one in user_functions(function) if not _is_built_in(one)]
     seen: dict[int, Any] = {}
     names: set[str] = set()
     modules: list[ModuleType] = []
@@ -72,7 +74,7 @@ def may_leave_state(functions: Iterable[Any]) -> bool:
 
 def _is_built_in(function: Any) -> bool:
     """Return whether this is a built-in jobrunner callable, which is copied for each task."""
-    return type(function) is WordCounter or type(function).__module__ == reducers.__name__
+    return type(function) is WordCounter or type(function).__module__ in (reducers.__name__, repartition.__name__)
 
 
 def _parts(value: Any, names: set[str]) -> Iterable[Any] | None:

@@ -14,9 +14,11 @@ from typing import Any
 
 import msgspec
 import numpy as np
+import pyarrow.compute as pc
 
-from jobrunner.arrow import number_column
+from jobrunner.arrow import binary_scalar, number_column
 from jobrunner.files import make_directories
+from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import Distinct
 from jobrunner.functions.total_order import cut_order
 from jobrunner.functions.user_function import BadPair
@@ -86,6 +88,7 @@ class MapOutputWriter:
         is_reduced: bool = True,
         cuts: Sequence[bytes] | None = None,
         groups: Groups | None = None,
+        has_headers: bool = False,
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
 
@@ -93,13 +96,13 @@ class MapOutputWriter:
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
         after the first) if given, otherwise by `partition_fn`, otherwise by hash. Unless the output `is_reduced`, its
         readers see single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` calls a
-        combine function, and can report its progress.
+        combine function, and can report its progress. With `has_headers`, rows with the key None go to every reducer.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
         self._attempt, self._token = attempt, token
         self._reducers, self._plan = reducers, plan
-        self._partition_fn, self._cuts = partition_fn, cuts
+        self._partition_fn, self._cuts, self._has_headers = partition_fn, cuts, has_headers
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
         self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
         self._is_composite = isinstance(combine, Distinct)
@@ -111,6 +114,7 @@ class MapOutputWriter:
         self._is_ended = False
         self._held: list[Any] = []  # Combined but unsorted rows or BareRows.
         self._held_bytes = 0
+        self._headers: list[Any] = []  # Rows that start every partition.
         self._spills: list[list[Run]] = []  # For each spill, one run per reducer.
         self._heavy_hitters = HeavyHitters()
         self._hold_all(self._combiner.opening())
@@ -156,6 +160,13 @@ class MapOutputWriter:
             self._hold_all(self._combiner.combine_table(keys, values))
         return len(table)
 
+    def add_rows(self, rows: Any) -> int:
+        """Add a batch of shuffle rows that another task has already combined, and return its row count."""
+        if not self._is_composite:
+            self._heavy_hitters.add(keys_of(rows))
+        self._hold_all([rows])
+        return len(rows)
+
     def _flush(self) -> None:
         """Combine the buffered rows and add them to the held rows."""
         if not self._buffer.rows:
@@ -179,6 +190,13 @@ class MapOutputWriter:
                 self._spill()
 
     def _hold(self, rows: Any) -> None:
+        if self._has_headers:
+            is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
+            if is_header.true_count:
+                self._headers.append(rows.filter(is_header))
+                rows = rows.filter(pc.invert(is_header))
+            if not len(rows):
+                return
         size = rows.bytes if isinstance(rows, BareRows) else rows_bytes(rows)
         if size > self._plan.record_bytes_max:
             self._check_largest(join_rows([rows]))
@@ -213,7 +231,7 @@ class MapOutputWriter:
     @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
-        return not (self._buffer.rows or self._held or self._spills or self._combiner.has_delayed_rows)
+        return not (self._buffer.rows or self._held or self._headers or self._spills or self._combiner.has_delayed_rows)
 
     def _spill(self) -> None:
         """Spill the held rows to the scratch directory, as one sorted run per reducer."""
@@ -311,12 +329,13 @@ class MapOutputWriter:
         held = join_rows(self._held) if self._held else key_columns([]).with_values(value_column([]))
         self._held = []
         # The digest is order-independent, so small outputs are digested in one pass rather than per reducer.
-        are_few = not self._spills and 0 < rows_bytes(held) <= self._plan.batch_bytes
+        are_few = not (self._spills or self._headers) and 0 < rows_bytes(held) <= self._plan.batch_bytes
         digest, rows = rows_digest(held.column("key"), held.column("value")) if are_few else 0, 0
         with PartitionFile(path.with_suffix(".tmp")) as file:
             for batches in self._final_partitions(held):
-                digested = _DigestedBatches(batches)
+                digested = _DigestedBatches(chain(self._headers, batches))
                 rows += write_partition(file, batches if are_few else digested, self._plan)
+                rows -= sum(map(len, self._headers))
                 digest += digested.digest
             rows += sum(write_partition(file, batches, self._plan) for batches in side_partitions)
             digest &= (1 << 64) - 1

@@ -1,6 +1,6 @@
 """Reduction of one partition's sorted runs to output pairs, in key order."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -8,8 +8,9 @@ from typing import Any
 
 import pyarrow as pa
 
+from jobrunner.functions.decorators import stream_of
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
-from jobrunner.functions.user_function import prepare_function
+from jobrunner.functions.user_function import UserFunction, prepare_function
 from jobrunner.shuffle.files.merge import fold_batches, merge_all, sort_group
 from jobrunner.shuffle.files.runs import Run
 from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, keys_of, plain_columns, rows_bytes, values_list
@@ -17,6 +18,8 @@ from jobrunner.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorte
 from jobrunner.shuffle.kernels.groups import Groups, with_first_keys
 from jobrunner.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
+
+_EACH_GROUP = UserFunction("groups", lambda key, values: ((key, values),), always_iterable=True)
 
 
 def reduce_partition(
@@ -35,7 +38,11 @@ def reduce_partition(
         return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
     function = prepare_function(reducer)
     sorter = partial(sort_group, limits, scratch) if limits.sort_values else None
-    return function.around((groups or Groups()).apply(function, merge_all(runs, limits, scratch), sorter))
+    groups, batches = groups or Groups(), merge_all(runs, limits, scratch)
+    if stream_of(reducer) == "groups":
+        results: Iterable[Any] = function.call(groups.apply(_EACH_GROUP, batches, sorter))
+        return iter(results)
+    return function.around(groups.apply(function, batches, sorter))
 
 
 def reduce_rows(

@@ -149,17 +149,23 @@ function links(stage) {
   return text ? html` <small>${text}</small>` : "";
 }
 
+const volume = (rows, size) => html`${many(rows, "row")} <small>${bytes(size)}</small>`;
+
 const stages = (job) => html`
   <table class="stages">
     <thead><tr><th>Stage</th><th>Progress</th><th class="number">Done</th><th class="number">Running</th>
-      <th class="number">Failed</th><th class="number">Lost</th><th class="number">Median</th></tr></thead>
+      <th class="number">Failed</th><th class="number">Lost</th><th class="number">Median</th>
+      <th class="number">Input</th><th class="number">Wrote</th></tr></thead>
     <tbody>${job.stages.map((stage) => html`
-      <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}${links(stage)}</th>
+      <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}${links(stage)}
+          ${stage.label ? html`<small class="functions">${stage.label}</small>` : nothing}</th>
         <td>${bar(stage.done, stage.tasks, stage.running)}</td>
         <td class="number">${count(stage.done)} of ${count(stage.tasks)}</td>
         <td class="number">${count(stage.running)}</td>
         <td class="number ${stage.attempts.failed ? "bad" : ""}">${count(stage.attempts.failed)}</td>
         <td class="number">${count(stage.attempts.lost)}</td>
-        <td class="number">${stage.run_s ? `under ${duration(stage.run_s.p50)}` : "–"}</td></tr>`)}
+        <td class="number">${stage.run_s ? `under ${duration(stage.run_s.p50)}` : "–"}</td>
+        <td class="number">${stage.input_rows ? volume(stage.input_rows, stage.input_bytes) : "–"}</td>
+        <td class="number">${stage.label && stage.done ? volume(stage.rows, stage.bytes) : "–"}</td></tr>`)}
     </tbody>
   </table>`;

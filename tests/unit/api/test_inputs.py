@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from jobrunner import Collect, Csv, Input, Job, SpecError, Sum, TotalOrder, count_words
+from jobrunner import Collect, Csv, Input, Job, SpecError, Sum, count_words
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.planner.code_bundle import open_code
 from jobrunner.spec.settings import InputSection, Settings
@@ -87,10 +87,6 @@ def test_all_missing_inputs_are_reported_together(shop: Path) -> None:
         ({"inputs": [Input("a", "xml")], "map": orders}, "input_format: found 'xml'"),
         ({"inputs": [Input("a")], "map": orders, "input_format": "csv"}, r"in each Input\(..., format\)"),
         ({"inputs": [Input("a", "csv", map=count_words())], "reduce": Sum()}, "WordCounter reads text"),
-        (
-            {"inputs": [Input("a"), Input("b", "csv")], "map": orders, "reduce": Sum(), "partition": TotalOrder()},
-            "found TotalOrder",
-        ),
     ],
 )
 def test_invalid_inputs_are_rejected(words: dict[str, Any], what: str) -> None:

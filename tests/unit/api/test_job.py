@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import jobrunner
-from jobrunner import Job, Step, Sum, TotalOrder, count_words
+from jobrunner import Job, Step, Sum, count_words
 from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import open_code
@@ -67,7 +67,6 @@ def test_job_is_immutable() -> None:
             {"steps": [Step(map=words), Step(map=count_words(), reduce=Sum())]},
             "step 2 has WordCounter, which reads text",
         ),
-        ({"steps": [Step(map=words), Step(map=words, reduce=Sum(), partition=TotalOrder())]}, "step 2 has partition="),
         ({"steps": [Step(map=words, reduce=Sum())], "sort_values": True}, "steps: given together with"),
         ({"steps": [Step(map=words)], "map": words}, "steps: given together with map"),
         ({"steps": [words]}, "allowed: a list of Step"),

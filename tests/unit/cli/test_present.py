@@ -38,6 +38,12 @@ def test_status_json_matches_contract() -> None:
                 "run_s": None,
                 "edges": [],
                 "output": None,
+                "reused": 0,
+                "label": None,
+                "rows": None,
+                "bytes": None,
+                "input_rows": None,
+                "input_bytes": None,
             }
         ],
         "skew": None,

@@ -30,7 +30,7 @@ from jobrunner.cluster.ray.placement import assign_bundles, check_section
 from jobrunner.cluster.ray.sizing import Size, fit_workers
 from jobrunner.errors import SpecError
 from jobrunner.ids import StageName, job_id_from_number
-from jobrunner.protocol.client import JobState, JobStatus, StageStatus
+from jobrunner.protocol.client import Edge, EdgeKind, JobState, JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
 from jobrunner.spec.settings import RaySection, Settings
 from jobrunner.spec.settings_file import dump_toml, read_settings
@@ -89,6 +89,9 @@ def test_only_runnable_tasks_count_as_queued() -> None:
               StageStatus(StageName("reduce"), TaskKind.REDUCE, 50, 0, 0, {})]  # fmt: skip
     job = JobStatus(job_id_from_number(1), "wc", JobState.RUNNING, None, "/o", 0, None, stages, {}, None, False, 1)
     assert open_tasks(job) == 4
+    edges = Edge(StageName("map"), EdgeKind.SHUFFLE), Edge(StageName("other"), EdgeKind.SHUFFLE)
+    stages[1:] = StageStatus(StageName("other"), TaskKind.MAP, 7, 0, 0, {}), replace(stages[1], edges=edges)
+    assert open_tasks(job) == 11
 
 
 def test_master_is_assigned_bundle_on_node_with_its_directory() -> None:

@@ -2,13 +2,28 @@
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner import Count, Each, Job, SpecError, Sum, TotalOrder, batch, count_words, whole_split
+from jobrunner import (
+    Count,
+    Distinct,
+    Each,
+    Job,
+    SpecError,
+    Step,
+    Sum,
+    TotalOrder,
+    batch,
+    count_words,
+    counter,
+    open_output,
+    whole_split,
+)
 from jobrunner.api.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.functions.keys import encode_key, encode_keys
@@ -115,3 +130,21 @@ def test_sample_positions_cover_all_files() -> None:
     assert sum(place.file == 2 for place in places) == SAMPLES * 3 // 4
     assert all(0 < place.length <= SAMPLE_BYTES for place in places)
     assert plan_samples([5, 0, 7], whole_files=False)[0].length == 5
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"reduce": Each()}, {"reduce": Count()}, {"reduce": Distinct()}, {"reduce": Each(), "combine": Count()}],
+    ids=str,
+)
+def test_later_step_is_sorted_into_even_parts_and_maps_once(options: dict[str, Any], tmp_path: Path) -> None:
+    def scatter(pair: tuple[str, int]) -> list[tuple[int, int]]:
+        counter("calls").add()
+        return [(int(pair[0]) * 7 % 3_000, 1)]
+
+    first = Step(map=lambda line: [(line, 1)], reduce=Sum())
+    job = Job(steps=[first, Step(map=scatter, partition=TotalOrder(), **options)])
+    result = job.run(items=list(map(str, range(3_000))), output=tmp_path / "out", slots=3, inline=True)
+    output = open_output(result.output)
+    assert list(output) == [(n, 1) for n in range(3_000)]
+    assert all(950 < part.records < 1_050 for part in output.parts) and result.counters["calls"] == 3_000

@@ -1,0 +1,106 @@
+"""What the submitter can tell about a dataset without running it: whether it is small, and its field names.
+
+Only local files are examined, because the credentials of a remote store depend on the settings of the run. Errors are
+left for the submission to report.
+"""
+
+import csv
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from jobrunner.api.definition import Input
+from jobrunner.api.pipes import pipe_name
+from jobrunner.dataset.grouping import ByOrder, ByValue, FinishAggregation
+from jobrunner.dataset.keys import as_row
+from jobrunner.dataset.operators import Filter
+from jobrunner.dataset.plan import Concat, Limit, Narrow, Node, Read, Shuffle
+from jobrunner.errors import JobrunnerError
+from jobrunner.formats.csv import Csv
+from jobrunner.formats.inputs import FileInputFormat
+from jobrunner.formats.items import Items
+from jobrunner.formats.jsonl import JsonLines
+from jobrunner.formats.lazy import pq
+from jobrunner.formats.lines import LineFormat
+from jobrunner.formats.parquet import Parquet
+from jobrunner.run_options import parse_urls
+from jobrunner.runtime.loading.importing import is_importing
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.filesystem import read_head
+from jobrunner.storage.partition_columns import file_columns
+from jobrunner.storage.urls import compression_of, is_local, local_path
+
+BROADCAST_BYTES_MAX, BROADCAST_RECORDS_MAX = 10 << 20, 200_000  # A larger side is broadcast only on request.
+_HEAD_BYTES = 1 << 16
+
+
+def local_files(source: Input) -> Sequence[InputFile]:
+    """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
+    from jobrunner.storage.listing import list_sources
+
+    with suppress(JobrunnerError, OSError):
+        urls = parse_urls("input", source.urls)
+        are_files = all(is_local(url) and not pipe_name(url) for url in urls)
+        if isinstance(source.format, FileInputFormat) and are_files and not is_importing():
+            return list_sources([urls]).files
+    return ()
+
+
+def _selected_from(node: Node) -> Node:
+    """Return the node of whose records this one has a selection, in any order."""
+    while (
+        isinstance(node, Limit)
+        or (isinstance(node, Narrow) and isinstance(node.operator, Filter))
+        or (isinstance(node, Shuffle) and isinstance(node.before, ByValue | ByOrder))
+    ):
+        node = node.inputs[0]
+    return node
+
+
+def is_small(node: Node) -> bool:
+    """Return whether the records of a node are known to fit in the memory of every task.
+
+    Only uncompressed lines have a size that bounds that of their records, and only if no function can enlarge them.
+    """
+    node = _selected_from(node)
+    files = local_files(node.source) if isinstance(node, Read) and isinstance(node.source.format, LineFormat) else ()
+    size = sum(file.bytes for file in files)
+    if not files or size > BROADCAST_BYTES_MAX or any(file.bytes < 0 or compression_of(file.url) for file in files):
+        return False
+    try:
+        head = read_head(max(files, key=lambda file: file.bytes).url, _HEAD_BYTES)
+    except OSError:
+        return False
+    return size * max(head.count(b"\n"), head.count(b"\r")) <= BROADCAST_RECORDS_MAX * len(head)
+
+
+def expected_fields(node: Node) -> tuple[Any, ...]:
+    """Return the field names that a join assumes if the node turns out to have no records. They may be unknown."""
+    node = _selected_from(node)
+    if isinstance(node, Concat):
+        return expected_fields(node.inputs[-1])
+    if isinstance(node, Shuffle) and isinstance(node.after, FinishAggregation):
+        return *node.after.key_names, *node.after.aggregation.names
+    if not isinstance(node, Read):
+        return ()
+    format = node.source.format
+    if isinstance(format, Items):
+        return tuple(as_row(format.items[0]) or ()) if format.items else ()
+    for file in (file for file in local_files(node.source) if file.bytes > 0 and not compression_of(file.url)):
+        with suppress(OSError, ValueError, LookupError, csv.Error):  # Arrow's errors are ValueErrors.
+            return tuple(dict.fromkeys(_first_fields(format, file)))
+    return ()
+
+
+def _first_fields(format: object, file: InputFile) -> Sequence[str]:
+    if isinstance(format, Parquet):
+        return format.columns or (*pq.read_schema(local_path(file.url)).names, *file_columns(file))
+    if not isinstance(format, Csv | JsonLines):
+        return ()
+    line = read_head(file.url, _HEAD_BYTES).splitlines()[0].decode(format.encoding or "utf-8-sig")
+    if isinstance(format, JsonLines):
+        return (*file_columns(file), *row) if isinstance(row := json.loads(line), dict) else ()
+    header = next(csv.reader([line], delimiter=format.delimiter, quotechar=format.quote or None), [])
+    names = format.columns or (header if format.has_header else [f"f{number}" for number in range(len(header))])
+    return *names, *file_columns(file)

@@ -1,0 +1,222 @@
+"""Keys and fields of records: reading them, and encoding them for `sort` and `distinct`.
+
+A row that lacks a field has None there, as in SQL. But if no record has the field, its name is a mistake, and the
+job fails. No single task can tell, so tasks report what they have seen (see spec/stage_counters.py).
+"""
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import time, timedelta
+from enum import Enum
+from functools import partial
+from operator import itemgetter
+from pathlib import PurePath
+from typing import Any, TypeVar
+from uuid import UUID
+
+import msgspec
+
+from jobrunner.errors import Fatal, SpecError
+from jobrunner.functions.context import refute, suspect
+from jobrunner.functions.decorators import is_async
+from jobrunner.functions.user_function import UserFunction, function_name, prepare_function
+
+_Error = TypeVar("_Error", bound=BaseException)
+_SHOWN_FIELDS = 20
+_MISSING: Any = object()
+
+
+def blame(error: _Error, record: Any, *, is_current: bool = True) -> _Error:
+    """Make the failure report show this record, and return the error."""
+    from jobrunner.runtime.user_code import blame_record
+
+    blame_record(error, record, is_current=is_current)
+    return error
+
+
+def as_row(record: Any) -> dict[Any, Any] | None:
+    """Return the fields of a dict, a dataclass or a pydantic model, or None for any other record."""
+    kind = type(record)
+    if kind is dict:
+        return record  # type: ignore[no-any-return]
+    if hasattr(kind, "__dataclass_fields__"):
+        return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
+    return dict(record) if hasattr(kind, "__pydantic_fields__") or isinstance(record, Mapping) else None
+
+
+class Key(msgspec.Struct, frozen=True):
+    """What to read of each record: the result of `function`, or else `fields`, where None stands for the whole record.
+
+    Several fields are read as a tuple, and so is a single one if `is_tuple`. `method` is named in errors.
+    """
+
+    method: str
+    fields: tuple[str | None, ...] = ()
+    function: Any = None
+    is_tuple: bool = False
+
+    def __str__(self) -> str:
+        if self.function is not None:
+            return short_name(self.function)
+        return "" if self.fields == (None,) else repr(list(self.fields) if self.is_tuple else self.fields[0])
+
+    @property
+    def functions(self) -> tuple[Any, ...]:
+        return () if self.function is None else (self.function,)
+
+    def pairs(self, records: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield (key, record) for each record."""
+        reader = KeyReader(self)
+        read = reader.read
+        for record in records:
+            try:
+                key = read(record)
+            except Exception as error:
+                key, read = reader.recover(record, error), reader.read
+            yield key, record
+
+
+def short_name(function: Any) -> str:
+    """Return a name such as "parse", "lambda" or "Embed"."""
+    while isinstance(function, partial):
+        function = function.func
+    return function_name(function).partition(" (")[0].rpartition(".")[2].strip("<>")
+
+
+def prepare_callable(function: Any) -> UserFunction:
+    """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
+    if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
+        return UserFunction(function_name(function), function)
+    return prepare_function(function)
+
+
+def parse_key(method: str, key: object) -> Key:
+    """Convert a field name, a list of field names or a function. Raises SpecError."""
+    if isinstance(key, str):
+        return Key(method, (key,))
+    if callable(key) and not is_async(key):
+        return Key(method, function=key)
+    names = tuple(key) if isinstance(key, list | tuple) else ()
+    if names and all(isinstance(name, str) for name in names) and len(set(names)) == len(names):
+        return Key(method, names, is_tuple=True)
+    allowed = "a field name, a list of different field names, or a function of a record that is not async"
+    raise SpecError(f"{method}: found {key!r:.200}, allowed: {allowed}")
+
+
+class KeyReader:
+    """A Key in one task. Call `read`. If that raises, call `recover`, which may replace `read` with a faster function.
+
+    This keeps the common case, a dict with all the fields, free of calls to Python code.
+    """
+
+    def __init__(self, key: Key) -> None:
+        self._key = key
+        self._unseen = {name for name in key.fields if name is not None}
+        self._suspected: set[str] = set()
+        self.read: Callable[[Any], Any] = _ask_to_recover if key.function is None else _prepared(key)
+
+    def recover(self, record: Any, error: Exception) -> Any:
+        """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
+        key = self._key
+        if key.function is not None:
+            raise blame(error, record)
+        result = self._read_any(record)
+        if not self._unseen:
+            has_getter = type(record) is dict and None not in key.fields and (len(key.fields) > 1) == key.is_tuple
+            self.read = itemgetter(*key.fields) if has_getter else self._read_any
+        return result
+
+    def _read_any(self, record: Any) -> Any:
+        values = [record if name is None else self._field(record, name) for name in self._key.fields]
+        return tuple(values) if self._key.is_tuple else values[0]
+
+    def _field(self, record: Any, name: str) -> Any:
+        is_mapping = type(record) is dict or isinstance(record, Mapping)
+        value = record.get(name, _MISSING) if is_mapping else getattr(record, name, _MISSING)
+        if value is not _MISSING and (is_mapping or not callable(value)):
+            if name in self._unseen:
+                self._unseen.remove(name)
+                refute(self._no_record_has(name))
+            return value
+        row = record._asdict() if hasattr(record, "_asdict") else as_row(record)
+        if row is None:
+            found = f"a record of type {type(record).__name__}, which has no field {name!r}"
+            raise blame(
+                Fatal(f"{self._key.method}: found {found}; pass a function instead of a name"), record
+            ) from None
+        if name in self._unseen and name not in self._suspected:
+            self._suspected.add(name)
+            names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
+            suspect(self._no_record_has(name), f"; one has the fields {names:.500}")
+        return None
+
+    def _no_record_has(self, name: str) -> str:
+        return f"{self._key.method}: no record has the field {name!r}"
+
+
+def _prepared(key: Key) -> Callable[[Any], Any]:
+    function = prepare_callable(key.function)
+    if function.setup is not None or function.close is not None:
+        raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")
+    return function.call
+
+
+def _ask_to_recover(record: Any) -> Any:
+    raise LookupError
+
+
+# --- the order of sort() ---------------------------------------------------------------------------------------------
+
+_FLIP = bytes(range(255, -1, -1))
+_LAST = b"\xfe"  # Above every tag of functions/keys.py, flipped or not.
+
+
+def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
+    """Return a function that converts a key to bytes that sort as required, with None last in either direction.
+
+    A sequence gives the direction for each element of a tuple. No result is a prefix of another, so flipping its bytes
+    reverses the order.
+    """
+    from jobrunner.functions.keys import encode_key
+
+    def encode(key: Any, is_descending: bool = descending is True) -> bytes:
+        if key is None:
+            return _LAST
+        if isinstance(key, tuple):
+            body = b"".join([encode(element, is_descending) for element in key])
+            return b"\xf4%b\xff" % body if is_descending else b"\x0b%b\x00" % body
+        data = encode_key(key, True) + b"\x00"
+        return data.translate(_FLIP) if is_descending else data
+
+    return encode if isinstance(descending, bool) else lambda key: b"".join(map(encode, key, descending))
+
+
+# --- the equality of distinct() --------------------------------------------------------------------------------------
+
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+
+
+def frozen(value: Any) -> Any:
+    """Convert any value to a valid key, such that two values are equal exactly if their keys are.
+
+    A value of an unknown type is returned as is, for the shuffle to accept or reject.
+    """
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, tuple | list):
+        return ("tuple" if isinstance(value, tuple) else "list", *map(frozen, value))
+    if isinstance(value, set | frozenset):
+        return ("set", *_in_key_order(list(map(frozen, value))))
+    if (row := as_row(value)) is not None:
+        kind = "dict" if isinstance(value, Mapping) else f"class {type(value).__qualname__}"
+        names = sorted(row) if {str}.issuperset(map(type, row)) else sorted(row, key=sort_encoder(False))
+        return (kind, *[part for name in names for part in (frozen(name), frozen(row[name]))])
+    if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
+        return f"enum {type(value).__qualname__}", frozen(value.value)
+    if isinstance(value, timedelta | UUID | PurePath) or (isinstance(value, time) and value.tzinfo is None):
+        return type(value).__name__, str(value)
+    return ("array", frozen(value.tolist())) if getattr(value, "ndim", 0) else value
+
+
+def _in_key_order(keys: list[Any]) -> list[Any]:
+    return sorted(keys, key=sort_encoder(False))

@@ -1,0 +1,395 @@
+"""The function of a stage, which is a chain of operators, and the operators that need no shuffle.
+
+    input ─► operator ─► operator ─► ... ─► pairs for the next stage, or records for the output
+
+Each operator turns one iterator into another. Those that call user code are generators rather than `map` and `filter`,
+which would mistake a StopIteration for the end of the input. A function may yield one mutable object repeatedly, so an
+operator that holds records must copy them.
+"""
+
+import base64
+import inspect
+import struct
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain, count, islice, repeat
+from operator import itemgetter
+from types import GeneratorType
+from typing import Any, ClassVar, Self
+
+import msgspec
+
+from jobrunner.dataset.keys import as_row, blame, prepare_callable
+from jobrunner.errors import Fatal
+from jobrunner.formats.inputs import rows_of
+from jobrunner.formats.lazy import object_reuse, pa, value_batches
+from jobrunner.formats.outputs import RowBatch
+from jobrunner.formats.text import WHOLE_LINE
+from jobrunner.functions.context import task
+from jobrunner.functions.decorators import Stream
+from jobrunner.functions.rate_limit import CallLimits
+from jobrunner.functions.user_function import UserFunction, items_of, with_limits
+
+_BATCH_RECORDS = 4_096  # The default size of a batch that is made from records, and of a list that is made from one.
+_POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
+_RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
+
+
+class Operator(msgspec.Struct, frozen=True):
+    """One link of a stage's chain. Its items are records, unless the class says that they are Arrow record batches."""
+
+    takes_batches: ClassVar[bool] = False
+    gives_batches: ClassVar[bool] = False
+    has_headers: ClassVar[bool] = False  # See `functions.decorators.takes_headers`.
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        raise NotImplementedError
+
+    @property
+    def functions(self) -> tuple[Any, ...]:
+        """The user's functions that it calls."""
+        return ()
+
+    def for_branch(self, branch: int) -> Self:
+        """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
+        return self
+
+
+class Fused(msgspec.Struct, frozen=True):
+    """The map or reduce function of a stage. `stream` is what the first operator receives."""
+
+    operators: tuple[Operator, ...]
+    stream: Stream
+
+    __jobrunner_whole_split__ = True
+
+    @property
+    def __jobrunner_stream__(self) -> Stream:
+        return self.stream
+
+    @property
+    def __jobrunner_headers__(self) -> bool:
+        return self.operators[0].has_headers
+
+    @property
+    def __jobrunner_functions__(self) -> tuple[Any, ...]:
+        return tuple(function for operator in self.operators for function in operator.functions)
+
+    @property
+    def __name__(self) -> str:
+        return "dataset"
+
+    def __deepcopy__(self, memo: object) -> "Fused":
+        return self  # Each operator prepares its own function for a task.
+
+    def __call__(self, stream: Iterable[Any]) -> Iterator[Any]:
+        items, are_batches, closings = iter(stream), self.stream == "batches", list[Iterator[Any]]()
+        for operator in self.operators:
+            if are_batches and not operator.takes_batches:
+                items = _records_in(items)
+            elif isinstance(operator, MapBatches):
+                items = operator.batches_of(items, are_batches=are_batches)
+            items = operator.start(items, closings) if isinstance(operator, Apply) else operator.run(items)
+            are_batches = operator.gives_batches
+        return chain(items, _finish(closings))
+
+
+def _finish(closings: list[Iterator[Any]]) -> Iterator[Any]:
+    """Call the close() methods that a `Head` has kept the stream from reaching, and discard their records."""
+    deque(chain.from_iterable(closings), 0)
+    yield from ()
+
+
+def _records_in(batches: Iterator[Any]) -> Iterator[Any]:
+    slices = (batch.slice(at, _BATCH_RECORDS) for batch in batches for at in range(0, len(batch), _BATCH_RECORDS))
+    return chain.from_iterable(map(rows_of, slices))
+
+
+def records_of(result: Any, method: str) -> Iterable[Any]:
+    """Return the records in the result of a function that may give any number of them. Raises Fatal."""
+    if result is None or isinstance(result, list | tuple):
+        return result or ()
+    if isinstance(result, pa.RecordBatch | pa.Table):
+        return _records_in(iter(_batches_in(result)))
+    is_one = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
+    if is_one or not isinstance(result, Iterable) or hasattr(result, "columns"):
+        raise Fatal(
+            f"{method}: the function returned {result!r:.200} of type {type(result).__name__}, expected records: "
+            "yield them, or return a list"
+        )
+    return items_of(result)
+
+
+def _batches_in(table: Any) -> list[Any]:
+    return table.to_batches() if isinstance(table, pa.Table) else [table]
+
+
+# --- the user's functions --------------------------------------------------------------------------------------------
+
+
+class Apply(Operator, frozen=True):
+    """An operator that calls a function, a callable object or a class of the user. It may be async."""
+
+    function: Any
+    limits: CallLimits | None = None
+
+    method: ClassVar[str]
+
+    @property
+    def functions(self) -> tuple[Any, ...]:
+        return (self.function,)
+
+    def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
+        """Like `run`. The calls of setup() and close() are also added to `closings`, as lazy iterators."""
+        function = with_limits(prepare_callable(self.function), self.limits)
+        results = self._apply_async(function, items) if function.is_async else self.apply(function.call, items)
+        if function.setup is None and function.close is None:
+            return results
+        closings += (first := self._results_of(function.setup)), (last := self._results_of(function.close))
+        return chain(first, results, last)
+
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+        raise NotImplementedError
+
+    def several(self, result: Any) -> Iterable[Any]:
+        """Return the items in the result of setup(), of close(), or of a function that gives any number of them."""
+        return records_of(result, self.method)
+
+    def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+        """Return the items for the result of an async call."""
+        return self.several(result)
+
+    def _results_of(self, method: Callable[[], Any] | None) -> Iterator[Any]:
+        if method is not None:
+            yield from self.several(method())
+
+    def _apply_async(self, function: UserFunction, items: Iterator[Any]) -> Iterator[Any]:
+        from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+
+        copy = _same if self.takes_batches else object_reuse.copy_if_mutable
+
+        async def call(record: Any) -> Iterable[Any]:
+            return self.awaited(record, await function.call(record))
+
+        calls = AsyncCalls[Any](
+            function if inspect.isasyncgenfunction(function.call) else msgspec.structs.replace(function, call=call),
+            returned=lambda results: map(copy, results),
+            yielded=self.several if self.takes_batches else lambda record: (copy(record),),
+            batches=self.takes_batches,
+        )
+        for record, results, error in calls.run((record, record) for record in map(copy, items)):
+            if error is not None:
+                raise error if self.takes_batches else blame(error, record, is_current=False)
+            yield from results
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+class Map(Apply, frozen=True):
+    method = "map"
+
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+        for record in items:
+            try:
+                yield call(record)
+            except Exception as error:
+                blame(error, record)
+                raise
+
+    def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+        return (result,)
+
+
+class Filter(Apply, frozen=True):
+    method = "filter"
+
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+        for record in items:
+            try:
+                keeps = call(record)
+                if keeps is True or (keeps is not False and self._is_true(keeps)):
+                    yield record
+            except Exception as error:
+                blame(error, record)
+                raise
+
+    def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+        return (record,) if self._is_true(result) else ()
+
+    def _is_true(self, result: Any) -> bool:
+        if inspect.iscoroutine(result):  # It would keep every record.
+            result.close()
+            raise Fatal("filter: the function returned a coroutine: define it with `async def`, and await this")
+        return bool(result)
+
+
+class FlatMap(Apply, frozen=True):
+    method = "flat_map"
+
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+        for record in items:
+            try:
+                result = call(record)
+                if type(result) is not list and type(result) is not GeneratorType:
+                    result = self.several(result)
+                returned = yield from result
+                if returned is not None and not isinstance(returned, bool):
+                    yield from self.several(returned)
+            except Exception as error:
+                blame(error, record)
+                raise
+
+
+class MapBatches(Apply, frozen=True):
+    """`batch_size` is the maximum number of rows in a batch. With None, batches that exist are passed as they are."""
+
+    batch_size: int | None = None
+
+    method = "map_batches"
+    takes_batches = gives_batches = True
+
+    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[Any]:
+        """Yield the function's arguments."""
+        size = self.batch_size
+        if are_batches:
+            for batch in filter(len, items):
+                yield from (batch.slice(at, size) for at in range(0, len(batch), size or len(batch)))
+            return
+        while records := list(map(_own_row, islice(items, size or _BATCH_RECORDS))):
+            try:
+                batches = list(value_batches.batches_of(records))
+            except value_batches.NoColumns as error:
+                reason = error.message.partition(": read it with")[0]
+                raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
+            yield from batches
+
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+        for batch in items:
+            yield from self.several(call(batch))
+            task().progress()
+
+    def several(self, result: Any) -> Iterable[Any]:
+        if type(result) is GeneratorType:
+            return chain.from_iterable(map(self.several, result))
+        if result is None or isinstance(result, pa.RecordBatch | pa.Table):
+            return () if result is None else _batches_in(result)
+        raise Fatal(
+            f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow.Table, a RecordBatch or "
+            "None; pyarrow.table() converts a dict of columns or a DataFrame"
+        )
+
+
+def _own_row(record: Any) -> Any:
+    """Return a copy of a record, as a dict if it is a row."""
+    row = as_row(record)
+    if row is not None and object_reuse.IMMUTABLE.issuperset(map(type, row.values())):
+        return row.copy()
+    return object_reuse.copy_if_mutable(record if row is None else row)
+
+
+# --- between stages --------------------------------------------------------------------------------------------------
+
+
+class Head(Operator, frozen=True):
+    """The first `count` records."""
+
+    count: int
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return islice(items, self.count)
+
+
+class Store(Operator, frozen=True):
+    """Pairs that keep the order of the records, since they all have one key."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return zip(repeat(None), items)
+
+
+class Load(Operator, frozen=True):
+    """The records of a stage that ends with `Store`."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return map(itemgetter(1), items)
+
+
+class Ungroup(Operator, frozen=True):
+    """The values of all groups of a reduce stage."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return chain.from_iterable(map(itemgetter(1), items))
+
+
+def positions(branch: int) -> Iterator[bytes]:
+    """Yield ascending keys, which follow those of earlier tasks and branches."""
+    return map(_POSITION.pack, repeat(branch), repeat(task().partition), count())
+
+
+class ByPosition(Operator, frozen=True):
+    """Pairs whose keys are in the order of the dataset."""
+
+    branch: int = 0
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return zip(chain.from_iterable(map(repeat, positions(self.branch), repeat(_RUN_RECORDS))), items, strict=False)
+
+    def for_branch(self, branch: int) -> "ByPosition":
+        return ByPosition(branch)
+
+
+# --- to the output ---------------------------------------------------------------------------------------------------
+
+
+class ToOutput(Operator, frozen=True):
+    """The records, unchanged."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return items
+
+
+class BatchesToOutput(Operator, frozen=True):
+    """The replacement for ToOutput where the records are already in Arrow."""
+
+    takes_batches = True
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        return map(RowBatch, items)
+
+
+class ToLines(Operator, frozen=True):
+    """Pairs for a text format. A record that is neither a pair nor a row is a line of its own."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        for first in islice(items, 1):
+            records = chain((first,), items)
+            yield from map(_whole_line, records) if _is_line(first) else records
+
+
+def _is_line(record: Any) -> bool:
+    return type(record) is str or (not (isinstance(record, tuple) and len(record) == 2) and as_row(record) is None)
+
+
+def _whole_line(record: Any) -> tuple[Any, str]:
+    if not _is_line(record):
+        raise Fatal(f"write_text: found {record!r:.200} among lines of text; convert it with map()")
+    return record, WHOLE_LINE
+
+
+class ToCount(Operator, frozen=True):
+    """One line with the number of records."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        last = deque(enumerate(items, 1), 1)
+        yield str(last[0][0] if last else 0), ""
+
+
+class ToPickles(Operator, frozen=True):
+    """One line for each record, with its pickle in Base64. A JSON array comes first: the job and its class order."""
+
+    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+        from jobrunner.functions.pickling import RowPickler, class_order
+
+        header = msgspec.json.encode([task().job, *class_order()])
+        return zip(chain((header,), map(base64.b64encode, map(RowPickler().dump, items))), repeat(""))

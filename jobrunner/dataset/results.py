@@ -1,0 +1,139 @@
+"""Running a dataset's job, reading its records back, and describing it.
+
+`collect` and `count` have no channel of their own. Their job commits a temporary output like any other, which the
+submitter reads and deletes.
+"""
+
+import base64
+import json
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+from jobrunner.api.job import Job
+from jobrunner.dataset.compiler import compile_job
+from jobrunner.dataset.estimates import local_files
+from jobrunner.dataset.keys import as_row
+from jobrunner.dataset.operators import Operator, ToCount, ToLines, ToOutput, ToPickles
+from jobrunner.dataset.plan import Node, topological
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import output_format
+from jobrunner.formats.text import Lines, Text
+from jobrunner.run_options import CollectOptions, WriteOptions, check_names
+from jobrunner.spec.stage_counters import stage_totals
+
+if TYPE_CHECKING:
+    from jobrunner.api.handle import JobResult
+
+PREVIEW_ROWS, PREVIEW_INPUT_RECORDS = 10, 1_000
+
+_unpickling = threading.Lock()  # The classes that rows refer to are registered for the whole process.
+
+
+class Explanation(str):
+    """Text that a prompt or a notebook shows as it is, without quotes."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+def writing_job(node: Node, format: OutputFormat | str, **options: Any) -> Job:
+    """Return the job that writes the records of a node. `options` are those of `compile_job`."""
+    resolved = output_format(format)
+    sink = ToLines() if type(resolved) in (Text, Lines) else ToOutput()
+    return compile_job(node, sink, resolved, **options)
+
+
+class Runs:
+    """The runs of one dataset. It remembers the last one, for `explain`."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._last: tuple[Job, JobResult] | None = None
+
+    def write(self, url: "str | os.PathLike[str]", format: OutputFormat | str, options: WriteOptions) -> "JobResult":
+        check_names(WriteOptions, options)
+        return self._run(writing_job(self._node, format, parts=options.get("reducers")), {**options, "output": url})
+
+    def count(self, options: CollectOptions) -> int:
+        return sum(map(int, self._lines(self._node, ToCount(), options, is_ordered=False)[-1]))
+
+    def collect(self, node: Node, options: CollectOptions) -> list[Any]:
+        return _unpickle(*self._lines(node, ToPickles(), options, is_ordered=True))
+
+    def _lines(
+        self, node: Node, sink: Operator, options: CollectOptions, *, is_ordered: bool
+    ) -> tuple[Job, str, list[str]]:
+        """Run the job, and return it with its id and the lines of its output."""
+        from jobrunner.cluster.run_directory import temporary_output
+
+        check_names(CollectOptions, options)
+        job = compile_job(node, sink, "lines", is_ordered=is_ordered)
+        with nullcontext(options["output"]) if options.get("output") else temporary_output() as url:
+            result = self._run(job, {**options, "output": url})
+            return job, result.id, list(result.results())
+
+    def _run(self, job: Job, options: dict[str, Any]) -> "JobResult":
+        if options.get("reducers") and not any(stage.is_reduce for stage in job.stages):
+            del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
+        result = job.run(**options)
+        self._last = job, result
+        return result
+
+    def explain(self) -> str:
+        if self._last is None:
+            return Explanation("\n".join(_stage_lines(writing_job(self._node, "jsonl"), None)))
+        job, result = self._last
+        return Explanation("\n".join([f"job {result.id}", *_stage_lines(job, result)]))
+
+
+def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
+    """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
+    from jobrunner.api.shipping.pickling import snapshot_of
+    from jobrunner.functions.pickling import load_rows, order_classes, register_classes
+    from jobrunner.planner.code_bundle import MAIN_ALIAS
+
+    headers = [json.loads(line) for line in lines if line.startswith("[")]
+    _, order, memo_size = max(headers, key=lambda header: (header[0] == job_id, header[0]))
+    with _unpickling:
+        register_classes(snapshot_of(job).classes)
+        order_classes(tuple(order), memo_size)
+        sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
+        return load_rows(b"".join(base64.b64decode(line) for line in lines if not line.startswith("[")))
+
+
+def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
+    tasks = {str(stage.name): stage.tasks for stage in result.status.stages} if result else {}
+    for stage in job.stages:
+        yield f"{stage.name}: {stage.label}"
+        if stage.parents:
+            yield f"    reads {', '.join(stage.parents)} ({'shuffle' if stage.is_reduce else 'one-to-one'})"
+        if stage.broadcasts:
+            yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
+        if result is not None:
+            count = tasks[stage.name]
+            yield f"    {count} task{'s' * (count != 1)}; {stage_totals(stage.name, result.status.counters)}"
+        elif not stage.parents and (files := local_files(job.sources[stage.first_source])):
+            size = sum(max(0, file.bytes) for file in files)
+            yield f"    reads {size} bytes in {len(files)} file{'s' * (len(files) != 1)}"
+
+
+def summary(node: Node) -> str:
+    """Return the calls that make up a dataset, on one line."""
+    return ", ".join(f"{one.call.method}({one.call.arguments})" for one in topological(node))
+
+
+def preview_html(node: Node) -> str:
+    """Compute the records of a node from the start of each source, in this process, and return them as a table."""
+    from jobrunner.api.notebook import table_html
+
+    records = Runs(node).collect(node, {"inline": True, "limit": PREVIEW_INPUT_RECORDS, "slots": 1})
+    rows = [{"record": record} if (row := as_row(record)) is None else row for record in records]
+    names = list({name: None for row in rows for name in row})
+    caption = f"Preview: up to {PREVIEW_ROWS} records, computed from the first {PREVIEW_INPUT_RECORDS:,} of each source"
+    return table_html(names, ([row.get(name) for name in names] for row in rows), caption)

@@ -1,0 +1,76 @@
+"""The functions that create a Dataset. None of them reads anything.
+
+`urls` is a file, a directory, a glob or a URL, or a list of them, as for the `input` of `Job.run`.
+"""
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from jobrunner.api.definition import Input
+from jobrunner.dataset.dataset import Dataset, Row
+from jobrunner.dataset.plan import Read, called
+from jobrunner.errors import SpecError
+from jobrunner.formats.csv import Csv
+from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.jsonl import JsonLines
+from jobrunner.formats.parquet import Parquet
+from jobrunner.formats.registry import input_format
+from jobrunner.formats.text import Text
+from jobrunner.formats.whole_files import File, Files
+from jobrunner.run_options import Urls, parse_urls
+from jobrunner.spec.setting_keys import nearest
+from jobrunner.storage.urls import shown_url
+
+T = TypeVar("T")
+
+_SHOWN_CHARS = 60
+
+
+def read(urls: Urls, format: InputFormat | str) -> Dataset[Any]:
+    """Return the records of any `input_format` of `Job`, such as "avro" or an instance of your own format."""
+    return _read("read", urls, input_format(format))
+
+
+def read_text(urls: Urls, **options: Any) -> Dataset[str]:
+    """Return the lines of text files, without their terminators. `options` are those of `Text`."""
+    return _read("read_text", urls, _format("read_text", Text, options))
+
+
+def read_csv(urls: Urls, **options: Any) -> Dataset[Row]:
+    """Return the rows of CSV files as dicts. `options` are those of `Csv`; values are strings unless in `types`."""
+    return _read("read_csv", urls, _format("read_csv", Csv, options))
+
+
+def read_json(urls: Urls, **options: Any) -> Dataset[Any]:
+    """Return the value on each line of JSON Lines files. `options` are those of `JsonLines`."""
+    return _read("read_json", urls, _format("read_json", JsonLines, options))
+
+
+def read_parquet(urls: Urls, **options: Any) -> Dataset[Row]:
+    """Return the rows of Parquet files as dicts. `options` are those of `Parquet`, such as `columns`."""
+    return _read("read_parquet", urls, _format("read_parquet", Parquet, options))
+
+
+def read_files(urls: Urls) -> Dataset[File]:
+    """Return one `File` for each file. Its content is read only on request."""
+    return _read("read_files", urls, Files())
+
+
+def from_items(items: Iterable[T]) -> Dataset[T]:
+    """Return the given values, which must be picklable. They are stored with the job when it is submitted."""
+    return Dataset(Read(called("from_items"), (), Input.from_items(items)))
+
+
+def _format(method: str, kind: Any, options: dict[str, Any]) -> Any:
+    for name in options.keys() - set(kind.__struct_fields__):
+        raise TypeError(f"{method}: unknown option {name!r}{nearest(name, kind.__struct_fields__)}")
+    return input_format(kind(**options))
+
+
+def _read(method: str, urls: Urls, format: InputFormat) -> Dataset[Any]:
+    parsed = parse_urls(method, urls)
+    if not parsed:
+        raise SpecError(f"{method}: found no input, allowed: at least one file, glob, directory or URL")
+    first = shown_url(parsed[0])
+    shown = repr(first if len(first) <= _SHOWN_CHARS else f"...{first[-_SHOWN_CHARS:]}")
+    return Dataset(Read(called(method, shown + (", ..." if parsed[1:] else "")), (), Input(parsed, format)))

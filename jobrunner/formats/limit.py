@@ -1,0 +1,91 @@
+"""Reading only the first records of a split, for the run option `limit`."""
+
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from itertools import islice
+from typing import Any, cast
+
+import msgspec
+
+from jobrunner.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
+from jobrunner.formats.lines import BatchReader, count_lines
+from jobrunner.ids import RecordPosition
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
+
+
+class RecordBudget:
+    """A number of records that may be read from any number of file ranges."""
+
+    def __init__(self, count: int) -> None:
+        self.left = count
+
+    def open_file_range(
+        self,
+        plan: InputPlan,
+        files: Sequence[InputFile],
+        file_range: FileRange,
+        counters: MutableMapping[str, int],
+        skip_record: SkipRecord,
+        *,
+        batches: bool = False,
+        progress: Callable[[], None] | None = None,
+    ) -> RecordReader:
+        """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
+        unread: list[tuple[RecordPosition, str, str]] = []
+        lenient = msgspec.structs.replace(plan, bad_records="skip")
+        reader = open_file_range(
+            lenient, files, file_range, counters, lambda *bad: unread.append(bad), batches=batches, progress=progress
+        )
+        context = ReadContext(skip_record=None if plan.bad_records == "fail" else skip_record)
+        return _LimitedReader(reader, self, unread, context)
+
+
+class _LimitedReader(RecordReader):
+    """A reader parses whole blocks, so the bad records that it finds count only if they precede the last record."""
+
+    def __init__(
+        self,
+        reader: RecordReader,
+        budget: RecordBudget,
+        unread: list[tuple[RecordPosition, str, str]],
+        context: ReadContext,
+    ) -> None:
+        self._reader, self._budget, self._unread, self._context = reader, budget, unread, context
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._first(iter(self._reader))
+
+    def batches(self) -> Iterator[Any]:
+        return self._first(self._reader.batches())
+
+    def blocks(self) -> Iterator[bytes]:
+        return self._first(cast(BatchReader, self._reader).blocks())
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._reader.position(record)
+
+    def positions(self, count: int) -> RecordReader:
+        return self._reader.positions(count)
+
+    def _first(self, chunks: Iterator[Any]) -> Iterator[Any]:
+        budget = self._budget
+        for chunk in chunks:
+            count = count_lines(chunk) if isinstance(chunk, bytes) else len(chunk)
+            if count >= budget.left:
+                kept, budget.left = budget.left, 0
+                self._report(self._reader.position(kept - 1) if self._unread else None)
+                yield _first_lines(chunk, kept) if isinstance(chunk, bytes) else chunk[:kept]
+                return
+            budget.left -= count
+            self._report(None)
+            yield chunk
+        self._report(None)
+
+    def _report(self, last: RecordPosition | None) -> None:
+        for position, text, reason in self._unread:
+            if last is None or not 0 <= last.offset < position.offset:
+                self._context.bad_record(position.url, position.offset, text=text, reason=reason)
+        self._unread.clear()
+
+
+def _first_lines(block: bytes, count: int) -> bytes:
+    return b"".join(line + b"\n" for line in islice(block.split(b"\n", count), count))

@@ -1,0 +1,68 @@
+"""Functions of the stages that only move shuffle rows, and of those that sample keys for TotalOrder().
+
+    parent ─┬─► sample ─► cuts ─┐ (broadcast)
+            └───────────────► ranges ─► reduce
+
+The submitter can sample only the job's input. Any other stage stores its output unpartitioned, and the `ranges` stage
+partitions it once the cut points are known. No user function runs twice, and no value is unpickled on the way.
+Submitters import this module, so it must not import pyarrow or numpy at the top.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from jobrunner.functions.context import task
+from jobrunner.functions.decorators import streams
+from jobrunner.functions.total_order import CUT_BYTES_MAX, cut_points
+
+_TASK_KEYS = 512  # A sample has between this many keys and twice as many, unless there are fewer rows.
+_STAGE_KEYS = 8_192
+
+
+@streams("rows")
+class ForwardRows(msgspec.Struct, frozen=True):
+    """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
+
+    by_range: bool = False
+
+    def __call__(self, batches: Iterator[Any]) -> Iterator[Any]:
+        return batches
+
+
+@streams("rows")
+class SampleKeys(msgspec.Struct, frozen=True):
+    """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
+
+    is_composite: bool  # The rows are those of Distinct().
+
+    def __call__(self, batches: Iterator[Any]) -> Iterator[tuple[bytes, int]]:
+        from jobrunner.shuffle.kernels.columns import key_prefixes
+
+        sample, stride, seen = list[bytes](), 1, 0
+        for rows in batches:
+            keys = key_prefixes(rows.column("key")) if self.is_composite else rows.column("key")
+            while (seen + len(keys)) // stride > 2 * _TASK_KEYS:
+                sample, stride = sample[::2], 2 * stride
+            sample += [keys[row].as_py()[:CUT_BYTES_MAX] for row in range(-seen % stride, len(keys), stride)]
+            seen += len(keys)
+        yield from ((key, stride) for key in sample)
+
+
+@streams("groups")
+def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
+    """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
+    sample, stride, seen = list[bytes](), 1, 0
+    for key, weights in groups:
+        seen += sum(weights)
+        while seen // stride > 2 * _STAGE_KEYS:
+            sample, stride = sample[::2], 2 * stride
+        sample += [key] * (-(-seen // stride) - len(sample))
+    yield from ((key, None) for key in sample)
+
+
+def sampled_cuts(reducers: int) -> list[bytes]:
+    """Return the cut points for a task whose only broadcast edge carries the result of `merge_samples`."""
+    (read,) = task().broadcasts.values()
+    return cut_points((key for key, _ in read()), reducers)

@@ -1,0 +1,83 @@
+"""Datasets on a real cluster."""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import jobrunner as jr
+from jobrunner.cli.present import status_text
+from jobrunner.protocol.views import job_view
+from jobrunner.testing.local import wait_until
+from tests.support.crash_cluster import cluster_for
+from tests.support.generated_pipelines import Pipelines
+
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 4))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_killed(seed: int, tmp_path: Path) -> None:
+    chance, cases = random.Random(seed), []
+    for number in range(4):
+        (tmp_path / str(number)).mkdir()
+        cases.append(Pipelines(1_000 + 4 * seed + number, tmp_path / str(number)).generate(4))
+    with cluster_for(tmp_path, masters=3, workers=2, slots=2) as cluster, ThreadPoolExecutor(len(cases)) as pool:
+        where = cluster.directory
+        results = [pool.submit(dataset.collect, reducers=chance.randint(2, 3), cluster=where) for dataset, _ in cases]
+
+        def tasks_done() -> int:
+            return sum(stage.done for job in cluster.client.jobs() for stage in job.stages)
+
+        for kill in (lambda: cluster.kill_worker(chance.randrange(2)), cluster.kill_leader):
+            goal = tasks_done() + chance.randint(5, 10)
+            wait_until(lambda goal=goal: tasks_done() >= goal or all(one.done() for one in results), what="progress")
+            assert not all(one.done() for one in results), "the jobs ended before the fault"
+            kill()
+        cluster.start_missing()
+        for result, (dataset, expected) in zip(results, cases, strict=True):
+            assert result.result(180) == expected, dataset.explain()
+
+
+def test_status_names_functions_and_masters_find_a_misspelled_field(tmp_path: Path) -> None:
+    @dataclass(frozen=True)
+    class Sale:
+        shop: str
+        cents: int
+
+    def parse(number: int) -> Sale:
+        return Sale("ab"[number % 2], number)
+
+    sales = jr.from_items(range(10)).map(parse)
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
+        where = cluster.directory
+        assert sales.sort("cents", descending=True).take(2, cluster=where) == [parse(9), parse(8)]
+        result = sales.groupby("shop").aggregate(total=jr.Sum("cents")).write_json(tmp_path / "out", cluster=where)
+        with pytest.raises(jr.JobrunnerError, match="no record has the field 'cnets'"):
+            sales.groupby("shop").aggregate(total=jr.Sum("cnets")).count(cluster=where)
+    text = status_text(result.status)
+    assert "map(parse) at test_datasets.py:" in text and "read 10 rows" in text and "wrote 2 rows" in text, text
+
+
+def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) -> None:
+    """The correction adds a class, which changes the numbers by which the collected records refer to theirs."""
+
+    @dataclass
+    class Added:
+        number: int
+
+    @dataclass
+    class Kept:
+        number: int
+
+    def crash(record: Kept) -> None:
+        raise jr.Fatal("a bug")
+
+    ordered = jr.from_items(range(4)).map(Kept).sort("number")
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
+        with pytest.raises(jr.TaskError, match="a bug"):
+            ordered.map(crash).collect(cluster=cluster.directory)
+        corrected = ordered.map(lambda record: (Added(record.number), record))
+        assert corrected.collect(cluster=cluster.directory, resume=True) == [(Added(n), Kept(n)) for n in range(4)]
+        assert job_view(cluster.client.job(cluster.client.jobs()[0].id).status()).stages[0].reused == 2

@@ -1,0 +1,409 @@
+"""Datasets, run in this process. tests/contract/test_datasets.py compares generated pipelines with DuckDB."""
+
+import asyncio
+import json
+import math
+import tracemalloc
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from functools import reduce
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.api.map_tasks import fills_slots
+from jobrunner.api.resume import JobCodeFingerprints
+from jobrunner.api.shipping.pickling import pack_job, snapshot_of, step_codes
+from jobrunner.dataset import grouping, joins
+from jobrunner.dataset.keys import parse_key
+from jobrunner.planner.code_bundle import pickle_code
+from jobrunner.runtime.loading.process_reuse import may_leave_state
+from jobrunner.storage.blobs import Spools
+
+ORDERS = [
+    {"customer": "ann", "cents": 5},
+    {"customer": "bob", "cents": None},
+    {"customer": None, "cents": 7},
+    {"customer": "ann", "cents": 2},
+]
+both_joins = pytest.mark.parametrize("broadcast", [False, True])
+
+
+def collect(dataset: jr.Dataset[Any], **options: Any) -> list[Any]:
+    return dataset.collect(inline=True, **{"slots": 2, **options})
+
+
+def failure(dataset: jr.Dataset[Any]) -> str:
+    """Return everything that the error of a run shows."""
+    with pytest.raises(jr.TaskError) as caught:
+        collect(dataset)
+    return "\n".join([str(caught.value.__cause__), str(caught.value), *getattr(caught.value, "__notes__", ())])
+
+
+def write(path: Path, text: str) -> Path:
+    path.write_text(text)
+    return path
+
+
+def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
+    return [stage.name for stage in dataset.to_job().stages]
+
+
+@dataclass
+class Sale:
+    shop: str
+    cents: int
+
+
+# --- stages ----------------------------------------------------------------------------------------------------------
+
+
+def parse(line: str) -> int:
+    return int(line)
+
+
+def is_odd(number: int) -> bool:
+    return number % 2 == 1
+
+
+def test_narrow_steps_are_fused_and_combined_before_the_shuffle(tmp_path: Path) -> None:
+    numbers = jr.read_text(write(tmp_path / "a", "".join(f"{n}\n" for n in range(100)))).map(parse).filter(is_odd)
+    totals = numbers.groupby(lambda n: n % 4).aggregate(total=jr.Sum(), count=jr.Count())
+    assert stage_names(totals) == ["1-parse-is_odd", "2-aggregate"]
+    assert "filter(is_odd) at test_dataset.py:" in totals.explain() and "reads 290 bytes in 1 file" in totals.explain()
+    assert totals.count(inline=True) == 2
+    assert "read 100 rows, 290 bytes; wrote 2 rows" in totals.explain()
+    assert collect(totals) == [{"key": 1, "total": 1225, "count": 25}, {"key": 3, "total": 1275, "count": 25}]
+
+
+def test_dataset_used_twice_is_computed_once(tmp_path: Path) -> None:
+    def counted(number: int) -> dict[str, int]:
+        jr.counter("calls").add()
+        return {"n": number}
+
+    rows = jr.from_items(range(5)).map(counted)
+    pipeline = rows.join(rows.filter(lambda row: row["n"] > 2), on="n", broadcast=True).union(rows.sort("n"))
+    result = pipeline.map(lambda row: row["n"]).write_text(tmp_path / "out", inline=True)
+    assert list(jr.open_output(result.output)) == list("3401234")
+    assert result.counters["calls"] == 5
+
+
+def test_small_local_side_is_broadcast_by_default(tmp_path: Path) -> None:
+    orders, small = jr.read_json("orders"), jr.read_csv(write(tmp_path / "a.csv", "customer\nann\n"))
+    assert "(broadcast)" in orders.join(small.filter(bool), on="customer").explain()
+    many = jr.read_csv(write(tmp_path / "b.csv", "customer\n" + "a\n" * 300_000))
+    for joined in (orders.join(many, "customer"), orders.join(small.map(dict), "customer"),
+                   orders.join(small, "customer", broadcast=False)):  # fmt: skip
+        assert "(broadcast)" not in joined.explain()
+
+
+def test_stage_functions_do_not_depend_on_lines_or_later_steps() -> None:
+    first = jr.read_text("a").map(parse).groupby(is_odd).map_groups(max)
+    second = jr.read_text("a").map(parse).groupby(is_odd).map_groups(min).map(str)
+    one, other = (step_codes(dataset.to_job())[0] for dataset in (first, second))
+    assert pickle_code(one.map) == pickle_code(other.map)
+    assert not may_leave_state([one.map, one.reduce])
+
+
+def test_union_of_more_datasets_than_a_stage_has_edges_keeps_order() -> None:
+    many = reduce(jr.Dataset.union, [jr.from_items([n, n + 100]) for n in range(14)])
+    assert many.take(27, inline=True, slots=1) == [one for n in range(14) for one in (n, n + 100)][:27]
+
+
+def test_reducers_sets_the_number_of_files_without_a_shuffle(tmp_path: Path) -> None:
+    result = jr.from_items(range(300)).write_text(tmp_path / "out", reducers=3, slots=2, inline=True)
+    assert [bool(part.records) for part in jr.open_output(result.output).parts] == [True] * 3
+    assert list(result.results()) == list(map(str, range(300)))
+
+
+# --- functions -------------------------------------------------------------------------------------------------------
+
+
+def test_class_is_set_up_once_per_slot_and_closed_after_a_limit(tmp_path: Path) -> None:
+    class Scale:
+        def setup_slot(self) -> None:
+            jr.counter("loads").add()
+            self.factor = 10
+
+        def __call__(self, number: int) -> int:
+            return number * self.factor
+
+        def close(self) -> None:
+            jr.counter("closes").add()
+
+    scaled = jr.from_items(range(9)).map(Scale()).limit(2)
+    result = scaled.write_text(tmp_path / "out", inline=True, mappers=3)
+    assert (list(result.results()), result.counters["loads"], result.counters["closes"]) == (["0", "10"], 1, 3)
+    assert fills_slots(jr.read_text("a").map(parse).map(Scale).to_job()) == [True]
+
+
+def test_async_functions_overlap_and_keep_order() -> None:
+    class Meet:
+        async def setup(self) -> None:
+            self.barrier = asyncio.Barrier(4)
+
+        async def __call__(self, number: int) -> int:
+            await self.barrier.wait()
+            return number
+
+    async def keeps(number: int) -> bool:
+        return number > 4
+
+    async def twice(number: int) -> Any:
+        yield number
+        yield -number
+
+    numbers = jr.from_items(range(8)).map(Meet, concurrency=4).filter(keeps).flat_map(twice, rate_limit=1e6)
+    assert collect(numbers, mappers=1) == [5, -5, 6, -6, 7, -7]
+
+
+def test_map_batches_limits_rows_and_keeps_arrow_types(tmp_path: Path) -> None:
+    pq.write_table(pa.table({"x": pa.array(range(5), pa.int8())}), tmp_path / "a.parquet")
+
+    def describe(batch: Any) -> Any:
+        return pa.table({"rows": [len(batch)], "type": [str(batch["x"].type)]})
+
+    direct = (
+        jr.read_parquet(tmp_path / "a.parquet").map_batches(lambda batch: batch).map_batches(describe, batch_size=3)
+    )
+    assert collect(direct) == [{"rows": 3, "type": "int8"}, {"rows": 2, "type": "int8"}]
+
+
+@pytest.mark.parametrize("maps", [False, True])
+def test_arrow_types_reach_the_output(tmp_path: Path, maps: bool) -> None:
+    """Columns named key and value are not mistaken for pairs."""
+    table = pa.table({"key": pa.array(range(5), pa.int8()), "value": pa.array([0.5] * 5, pa.float32())})
+    pq.write_table(table, tmp_path / "a.parquet")
+    dataset = jr.read_parquet(tmp_path / "a.parquet")
+    dataset = dataset.map_batches(lambda batch: batch) if maps else dataset
+    result = dataset.write_parquet(tmp_path / "out", inline=True)
+    assert pq.read_table(tmp_path / "out") == table and list(jr.open_output(result.output)) == table.to_pylist()
+    assert "wrote 5 rows" in dataset.explain()
+
+
+@pytest.mark.parametrize("method", ["write_parquet", "write_csv", "write_json"])
+def test_rows_are_written_by_partition(tmp_path: Path, method: str) -> None:
+    totals = jr.from_items(ORDERS).groupby("customer").aggregate(orders=jr.Count())
+    getattr(totals.union(totals.limit(1)), method)(tmp_path / "out", partition_by=["orders"], inline=True, slots=2)
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["_SUCCESS", "orders=1", "orders=2"]
+    assert len(list(jr.open_output(tmp_path / "out"))) == 4
+
+
+def test_k_means_step_needs_no_conversion_of_numpy_values(tmp_path: Path) -> None:
+    centers = np.array([[0.0, 0.0], [9.0, 9.0]])
+    points = jr.from_items(np.array([[0, 1], [1, 0], [8, 8]], np.float32))
+    means = points.groupby(lambda point: ((centers - point) ** 2).sum(axis=1).argmin()).aggregate(center=jr.Mean())
+    assert np.array([row["center"] for row in collect(means)]).tolist() == [[0.5, 0.5], [8.0, 8.0]]
+    assert len(list(jr.open_output(means.write_parquet(tmp_path / "out", inline=True).output))) == 2
+
+
+def test_records_of_any_type_come_back_from_collect() -> None:
+    values = [Sale("a", 1), {1, 2}, None, [1], (1,), {"a": [1]}, Decimal("1.5"), b"\n"]
+    assert collect(jr.from_items(values)) == values
+    assert len(collect(jr.from_items([*values, *values, Decimal("1.50"), {"a": [1.0]}]).distinct())) == len(values)
+
+
+# --- groups and order ------------------------------------------------------------------------------------------------
+
+
+def test_reducers_with_a_field_skip_none_and_missing_values() -> None:
+    totals = jr.from_items([*ORDERS, {"customer": "bob"}]).groupby("customer")
+    reducers: Any = {"sum": jr.Sum, "mean": jr.Mean, "min": jr.Min, "max": jr.Max, "kinds": jr.Distinct}
+    rows = collect(
+        totals.aggregate(n=jr.Count(), **{name: kind("cents") for name, kind in reducers.items()}), mappers=5
+    )
+    assert [list(row.values()) for row in rows] == [
+        [None, 1, 7, 7.0, 7, 7, 1],
+        ["ann", 2, 7, 3.5, 2, 5, 2],
+        ["bob", 2, None, None, None, None, 0],
+    ]
+
+
+def test_reducers_without_a_field_receive_records_in_order() -> None:
+    sales = [Sale("a", 3), Sale("a", 1), Sale("a", 2)]
+    groups = jr.from_items(sales).groupby("shop").aggregate(first=jr.First(), all=jr.Collect(), sum=jr.Sum("cents"))
+    assert collect(groups) == [{"shop": "a", "first": sales[0], "all": sales, "sum": 6}]
+
+
+def test_distinct_count_moves_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grouping, "_SET_VALUES_MAX", 5)
+    counts = jr.from_items([*range(30), *range(10, 40)]).groupby(lambda n: 0).aggregate(n=jr.Distinct())
+    assert collect(counts, mappers=6) == [{"key": 0, "n": 40}]
+
+
+@pytest.mark.parametrize("descending", [False, True])
+def test_sort_orders_prefixes_and_puts_none_last(descending: bool) -> None:
+    for ordered in (["", "a", "a\0", "a\0b", "ab"], [-1.5, -1, 0, 1, 1.25, 2**70], [(), (1,), (1, 2), (2,)]):
+        result = collect(jr.from_items([None, *ordered[::-1], None]).sort(descending=descending))
+        assert result == [*(ordered[::-1] if descending else ordered), None, None]
+
+
+# --- joins -----------------------------------------------------------------------------------------------------------
+
+
+@both_joins
+def test_join_pairs_records_that_are_not_rows_and_merges_dataclasses(broadcast: bool) -> None:
+    words = jr.from_items(["a", "bb", "ccc"]).join(jr.from_items([1.0, 2]), len, float, "left", broadcast=broadcast)
+    assert collect(words) == [("a", 1.0), ("bb", 2), ("ccc", None)]
+    sales = jr.from_items([Sale("a", 1)]).join(jr.from_items([Sale("a", 2)]), "shop", suffix="_r", broadcast=broadcast)
+    assert collect(sales) == [{"shop": "a", "cents": 1, "cents_r": 2}]
+
+
+@both_joins
+def test_join_keys_match_as_in_a_dict(broadcast: bool) -> None:
+    left = jr.from_items([{"k": key, "n": n} for n, key in enumerate([1, "1", True, None, math.nan])])
+    right = jr.from_items([{"k": key} for key in (1.0, None, float("nan"))])
+    assert [row["n"] for row in collect(left.join(right, "k", broadcast=broadcast), mappers=10)] == [0, 2, 4]
+
+
+@both_joins
+def test_unmatched_row_has_fields_of_an_empty_side(broadcast: bool, tmp_path: Path) -> None:
+    nobody = jr.read_csv(write(tmp_path / "a.csv", "customer,country\n"))
+    joined = jr.from_items(ORDERS[:1]).join(nobody, "customer", how="left", broadcast=broadcast)
+    assert collect(joined) == [{"customer": "ann", "cents": 5, "country": None}]
+
+
+@both_joins
+@pytest.mark.parametrize("key", [7, date(2026, 1, 2)])
+def test_text_key_against_number_or_date_names_types(broadcast: bool, key: Any, tmp_path: Path) -> None:
+    texts, others = jr.read_csv(write(tmp_path / "a.csv", f"id,a\n{key},x\n")), jr.from_items([{"id": key, "a": "x"}])
+    assert 'types={"id": "int64"}' in failure(others.join(texts, ["a", "id"], broadcast=broadcast))
+    assert 'types={"id": "int64"}' in failure(texts.join(others, "id", suffix="_r", broadcast=broadcast))
+
+
+@both_joins
+def test_name_clash_names_field_suffix_and_line(broadcast: bool) -> None:
+    text = failure(jr.from_items(ORDERS).join(jr.from_items(ORDERS), "customer", broadcast=broadcast))
+    assert "field 'cents'" in text and "suffix=" in text and "how='inner') at test_dataset.py:" in text
+
+
+@pytest.mark.parametrize("repeats", [1, 2])
+def test_broadcast_join_before_aggregate_drops_only_unused_fields(repeats: int) -> None:
+    customers = jr.from_items([{"customer": name, "land": "x", "note": 1} for name in ("ann", "bob", None)] * repeats)
+
+    def by(field: str, orders: list[Any] = ORDERS) -> jr.Dataset[Any]:
+        return jr.from_items(orders).join(customers, "customer", broadcast=True).groupby(field).aggregate(n=jr.Count())
+
+    assert collect(by("land"), mappers=1) == [{"land": "x", "n": 3 * repeats}]
+    assert "'land', 'note'" in failure(by("lnad"))
+    assert "both sides have the field 'note'" in failure(by("land", [*ORDERS * 5, ORDERS[0] | {"note": 2}]))
+
+
+def test_key_that_is_large_on_both_sides_is_not_held_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joins, "_HELD_BYTES_MAX", 1 << 16)
+    key = parse_key("join", "k")
+
+    def side(name: str, count: int) -> Iterator[Any]:
+        records = ({"k": 1, name: f"{number:9999}"} for number in range(count))
+        return joins.JoinSide(key, name == "left", False).run(records)
+
+    def join_in_a_task(_: object) -> tuple[int, int]:
+        """Pass the pairs as the shuffle would, whose own memory other tests cover."""
+        headers = [value for name in ("right", "left") for at, value in side(name, 1) if at is None]
+        values = (value for at, value in chain(side("right", 1_000), side("left", 3)) if at is not None)
+        rows = joins.Join(joins.JoinSpec(key, key, "inner", None)).run(iter([(None, headers), (1, values)]))
+        tracemalloc.start()
+        try:
+            return sum(1 for _ in rows), tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    ((rows, peak),) = collect(jr.from_items([0]).map(join_in_a_task))
+    assert rows == 3_000 and peak < 4 << 20, "the right side takes 10 MB"
+
+
+# --- errors ----------------------------------------------------------------------------------------------------------
+
+
+def test_error_shows_line_argument_and_source_record(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", '{"n": 1}\n{"n": 2}\n{"n": 3}\n')
+    text = failure(jr.read_json(path).map(lambda row: {"d": row["n"] - 2}).filter(lambda row: 1 / row["d"]))
+    assert 'lambda row: 1 / row["d"]' in text and "jobrunner/dataset" not in text
+    assert "the record was {'d': 0}" in text and f"{path} at byte 9" in text
+
+
+def test_field_is_an_error_only_if_no_record_has_it() -> None:
+    text = failure(jr.from_items(ORDERS).groupby("customer").aggregate(total=jr.Sum("cnets")))
+    assert "no record has the field 'cnets'" in text and "'customer', 'cents'" in text and "test_dataset.py:" in text
+    old_and_new = jr.from_items([{"customer": "ann"}]).union(jr.from_items(ORDERS[:1]))
+    assert collect(old_and_new.groupby("customer").aggregate(total=jr.Sum("cents"))) == [
+        {"customer": "ann", "total": 5}
+    ]
+    again = jr.from_items(ORDERS).groupby("cents").aggregate().map(lambda row: {"n": 1}).groupby("cents").aggregate()
+    assert "no record has the field 'cents'" in failure(again)
+
+
+def stop(record: Any) -> Any:
+    return next(iter(()))
+
+
+@pytest.mark.parametrize(
+    ("step", "message"),
+    [
+        (lambda rows: rows.map(stop), "StopIteration"),
+        (lambda rows: rows.sort(stop), "StopIteration"),
+        (lambda rows: rows.flat_map(lambda row: row), "expected records"),
+        (lambda rows: rows.map_batches(lambda batch: batch.to_pydict()), "expected a pyarrow.Table"),
+        (lambda rows: rows.map(json.dumps).groupby("cents").aggregate(), "record of type str, which has no field"),
+        (lambda rows: rows.groupby("cents").aggregate(n=jr.Sum("customer")), 'types={"customer": "int64"}'),
+        (lambda rows: rows.groupby("cents").aggregate(n=jr.Sum()), "name a field"),
+        (lambda rows: rows.groupby("cents").map_groups(lambda key, rows: (key, 1)), "yield it"),
+    ],
+)
+def test_mistake_in_a_task_fails_the_job(step: Callable[[Any], Any], message: str) -> None:
+    assert message in failure(step(jr.from_items(ORDERS)))
+
+
+def each(record: Any) -> Iterator[Any]:
+    yield record
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda rows: rows.filter(each), "use flat_map"),
+        (lambda rows: rows.map("cents"), "allowed: a function"),
+        (lambda rows: rows.groupby([]), "a field name"),
+        (lambda rows: rows.groupby("a").aggregate(a=jr.Count()), "the key has too"),
+        (lambda rows: rows.groupby("a").aggregate(n=sum), "map_groups"),
+        (lambda rows: rows.join(ORDERS, "a"), "from_items"),
+        (lambda rows: rows.join(rows, "a", ["a", "b"]), "same number of fields"),
+        (lambda rows: rows.join(rows, "a", how="right"), "swap the sides"),
+        (lambda rows: rows.sort("a", descending=[True]), "descending"),
+        (lambda rows: rows.limit(-1), "at least 0"),
+        (lambda rows: collect(rows.map(lambda row: rows.count())), "a task cannot use a Dataset"),
+        (lambda rows: jr.Job(map=each, reduce=jr.Sum("cents")), "only in Dataset"),
+    ],
+)
+def test_invalid_argument_is_refused_before_any_work(mistake: Callable[[Any], Any], message: str) -> None:
+    with pytest.raises(jr.SpecError, match=message):
+        mistake(jr.from_items(ORDERS))
+
+
+def test_preview_computes_only_what_it_shows() -> None:
+    html = jr.from_items(range(5_000)).map(lambda n: {"<n>": 1 // (20 - n)})._repr_html_()
+    assert html.count("<tr>") == 11 and "<th>&lt;n&gt;</th>" in html
+
+
+def test_resume_sees_a_change_in_exactly_the_stage_that_has_it() -> None:
+    def fingerprints(first: Any = lambda n: {"k": n}, key: str = "k", last: Any = lambda row: row) -> list[Any]:
+        job = jr.from_items([1]).map(first).groupby(key).aggregate(n=jr.Count()).map(last).to_job("jsonl")
+        snapshot = snapshot_of(job)
+        code = pack_job(job, Spools(1 << 20), snapshot=snapshot, bytes_max=1 << 20)
+        return [stage.parts for stage in JobCodeFingerprints(job, snapshot, code).stages.values()]
+
+    def changes(**edit: Any) -> list[bool]:
+        return [old != new for old, new in zip(fingerprints(), fingerprints(**edit), strict=True)]
+
+    assert changes() == [False, False]
+    assert changes(first=lambda n: {"k": -n}) == [True, False]
+    assert changes(last=lambda row: row | {"x": 1}) == [False, True]
+    assert changes(key="other") == [True, True]
