@@ -1,10 +1,12 @@
 """What jobs write to Delta and Iceberg tables, as Polars and the tables' libraries read it, and what they refuse."""
 
 import json
+import shutil
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 import polars as pl
@@ -279,6 +281,21 @@ def test_iceberg_files_have_field_ids(iceberg: Lake) -> None:
         b"PARQUET:field_id" in pq.read_schema(path).field(0).metadata
         for path in Path(iceberg.location).glob("**/part-*")
     )
+
+
+def test_iceberg_uuids_are_written_as_they_are_read(iceberg: Lake) -> None:
+    rows = [{"id": UUID(int=7)}, {"id": None}]
+    iceberg.write(rows, schema=pa.schema([("id", pa.uuid())]))
+    iceberg.write(iceberg.read())
+    assert iceberg.rows() == iceberg.read() == in_order(rows * 2)
+    with pytest.raises(BadOutput, match=r"'id'.*not a UUID"):
+        iceberg.write([{"id": "7"}])
+
+
+def test_iceberg_copied_directory_is_not_taken_for_the_table(iceberg: Lake, tmp_path: Path) -> None:
+    iceberg.write(ONE)
+    with pytest.raises(SpecError, match="is a copy"):
+        jr.open_output(shutil.copytree(iceberg.location, tmp_path / "copy"))
 
 
 def test_iceberg_transforms_agree_with_filters(iceberg: Lake) -> None:

@@ -60,10 +60,8 @@ class TableCommitter(OutputCommitter):
             if snapshot and format.mode == "error" and not snapshot.is_placeholder():
                 raise SpecError(f"output: {address} exists; set mode to append, overwrite or overwrite_partitions")
             layout = snapshot.layout(format.mode) if snapshot else None
-            is_input = any(
-                isinstance(one, LakehouseFormat) and one.address(url) == address for url, one in request.sources
-            )
-        read_version = snapshot.version if snapshot and is_input and format.mode in OVERWRITING else None
+            overwrites_input = format.mode in OVERWRITING and location in _input_locations(request)
+        read_version = snapshot.version if snapshot and overwrites_input else None
         target = Target(address, format.mode, format.partition_fields(), layout, read_version)
         target = plan_layout(target, format.row_schema())
         with table_errors("write to", address):
@@ -206,6 +204,13 @@ class TableAttempt:
         if not self._is_sealed:
             with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
                 self.discard()
+
+
+def _input_locations(request: OutputRequest) -> Iterator[str]:
+    """Yield the directories of the tables that the job reads, which identify them however they were named."""
+    for url, format in request.sources:
+        if isinstance(format, LakehouseFormat) and (snapshot := open_table(format.address(url)).load()):
+            yield snapshot.location
 
 
 def _check_job_is_new(job: TableJob, snapshot: Snapshot | None) -> None:

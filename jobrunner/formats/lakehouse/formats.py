@@ -255,11 +255,18 @@ def stored_address(url: str) -> Address | None:
     """Return the address that jobs have recorded in a table's directory, or None. Raises SpecError."""
     try:
         with open_input(f"{url}/{ADDRESS_FILE}") as file:
-            return msgspec.json.decode(file.read(), type=Address)
+            address = msgspec.json.decode(file.read(), type=Address)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, msgspec.MsgspecError) as error:
         raise SpecError(shown_url(f"{url}/{ADDRESS_FILE} cannot be read: {error}")) from error
+    if address.kind == "iceberg":
+        with table_errors("read", address):
+            snapshot = open_table(address).load()
+        if snapshot is not None and snapshot.location != url:
+            place = shown_url(snapshot.location)
+            raise SpecError(f"{shown_url(url)} is a copy or an old directory of {address}, which is in {place}")
+    return address
 
 
 def require_library(kind: Kind, *, where: str = "") -> None:

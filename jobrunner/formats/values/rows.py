@@ -399,10 +399,19 @@ def conform(column: Any, target: Any, path: str = "") -> Any:
         if is_map and column.items.null_count and not target.item_field.nullable:
             raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
         if isinstance(target, pa.BaseExtensionType):
+            if target.extension_name == "arrow.uuid" and _family(kind) == "str":  # UUIDs are captured as text.
+                column = _uuid_bytes(column, path)
             return pa.ExtensionArray.from_storage(target, conform(column, target.storage_type, path))
         return _conform_scalars(column, target, path)
     except pa.ArrowException as error:
         raise _misfit(path, f"a value does not fit the type {target}: {error}") from error
+
+
+def _uuid_bytes(texts: Any, path: str) -> Any:
+    try:
+        return pa.array([None if text is None else UUID(text).bytes for text in texts.to_pylist()], pa.binary(16))
+    except ValueError as error:
+        raise _misfit(path, f"a value is not a UUID: {error}") from error
 
 
 def _allows_nulls(kind: Any) -> bool:
