@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 # The options of `run` that these jobs have their own way to express, or that would have no effect.
 # `resume` would be unsafe, because no fingerprint shows whether an external program has changed.
 _REPLACED = (
-    "target", "inputs", "input", "params", "files", "archives", "input_format", "concurrency", "rate_limit", "resume",
+    "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
+    "rate_limit", "resume",
 )  # fmt: skip
 _MRJOB = Extra("mrjob", ("mrjob", "pipes", "distutils"))
 

@@ -7,6 +7,7 @@ so the extra pins mrjob's last release.
 import contextlib
 import logging
 import os
+import re
 import shlex
 import sys
 import traceback
@@ -46,6 +47,7 @@ _SEPARATORS = (
     "stream.map.output.field.separator", "stream.reduce.input.field.separator", "stream.reduce.output.field.separator",
     "mapreduce.output.textoutputformat.separator",
 )  # fmt: skip
+_KEY_PROPERTY = re.compile(r"^stream\.|comparator")  # These can redefine the key or its order.
 _ALL_FIELDS = str(1 << 30)
 
 
@@ -154,7 +156,7 @@ class _Translation:
         self.ignored = [f"the mrjob option {name}" for name in sorted(given) if name not in _USED]
         self._imports = self._add_files(files)
         self._partitioner = self._choose("PARTITIONER", job.partitioner(), steps.PARTITIONERS)
-        self._choose("HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), ("TextOutputFormat",))
+        self._output_format = self._choose("HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), steps.OUTPUT_FORMATS)
 
     def _choose(self, option: str, name: str | None, allowed: Sequence[str]) -> str:
         """Choose a class. An unknown one is refused, unless the user asked for a runner that ignores it."""
@@ -196,19 +198,24 @@ class _Translation:
         properties = Properties([*defaults.items(), *((name, str(value)) for name, value in jobconf.items())])
         has_reducer = "reducer" in description
         variables = {name.replace(".", "_"): str(value) for name, value in jobconf.items()}
+        combiner = self._filters(number, "combiner")
+        has_plain_keys = has_reducer and not any(map(_KEY_PROPERTY.search, properties.values))
+        is_function = len(combiner) == 1 and isinstance(combiner[0], Function)
+        shortcuts = {"is_shuffled": has_plain_keys, "combiner": combiner[0] if is_function else None}
         return HadoopStep(
             properties=properties,
             variables=variables | {name: str(value) for name, value in self._runner._cmdenv().items()},
-            mapper=Stage(self._filters(number, "mapper")),
-            combiner=self._filters(number, "combiner"),
+            mapper=Stage(self._filters(number, "mapper", **shortcuts)),
+            combiner=combiner,
             reducer=Stage(self._filters(number, "reducer")) if has_reducer else None,
             reducers=properties.integer("mapreduce.job.reduces", 0) if has_reducer else 0,
             partitioner=partitioner,
+            output_format=self._output_format,
             keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),
             file_scheme="file://",
         )
 
-    def _filters(self, number: int, role: str) -> tuple[Filter, ...]:
+    def _filters(self, number: int, role: str, **options: Any) -> tuple[Filter, ...]:
         description = self._runner._get_step(number)
         if role not in description:
             return ()
@@ -222,6 +229,7 @@ class _Translation:
             self._imports,
             is_raw=role == "mapper" and "input_manifest" in description,
             decompresses=self._runner.alias != "inline",
+            **options,
         )
         if command := description[role].get("pre_filter"):  # grep exits with status 1 if nothing matches.
             return Program(f"{role}_pre_filter", ("/bin/sh", "-c", command), (0, 1), splits_at_cr=False), function

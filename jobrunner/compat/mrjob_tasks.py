@@ -1,7 +1,7 @@
 """The mapper, combiner and reducer of an MRJob as filters that run in the task's own process.
 
 As under mrjob's `local` runner, each task executes the script as `__main__`, and every pair passes through the job's
-protocols. Those are the bottleneck, so the results of mrjob's own protocols are cached, and JSON takes a shortcut.
+protocols. Those are the bottleneck, so mrjob's own protocols take shortcuts that give the same results.
 """
 
 import bz2
@@ -13,7 +13,8 @@ import linecache
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterable, Iterator
 from importlib.util import decode_source
 from itertools import chain, islice
 from operator import itemgetter
@@ -24,7 +25,7 @@ import msgspec
 from mrjob import protocol as protocols
 from mrjob.job import MRJob
 
-from jobrunner.compat.lines import BLOCK_BYTES, Fields, groups_of, resized, runs_of, whole_lines
+from jobrunner.compat.lines import BLOCK_BYTES, Combined, Fields, groups_of, resized, runs_of, whole_lines
 from jobrunner.compat.workspace import Workspace
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.storage.filesystem import open_input
@@ -32,7 +33,9 @@ from jobrunner.storage.filesystem import open_input
 Read = Callable[[bytes], tuple[Any, Any]]
 Write = Callable[[Any, Any], bytes]
 
-_CACHE_LINES_MAX = 1 << 18
+_NO_KEY: Any = object()
+_GROUPED_PAIRS = 1 << 10  # The size of the groups is estimated after this many pairs.
+_GROUP_BYTES, _VALUE_BYTES = 200, 12
 _CACHED_BYTES_MAX = 100  # Longer lines rarely repeat.
 _PAIRS_MAX = 1 << 14  # Per block of output.
 _ATOMS = frozenset({str, bytes, int, float, bool, NoneType})
@@ -110,6 +113,8 @@ class Function(msgspec.Struct, frozen=True):
     imports:      Shipped archives to put on sys.path.
     is_raw:       True for `mapper_raw`, which gets the path of the task's file.
     decompresses: True if `mapper_raw` gets a decompressed copy of a .gz or .bz2 file.
+    is_shuffled:  True for a mapper whose output is sorted, so that only the order within each key matters.
+    combiner:     The function of the Combiner that follows a mapper, if it needs no more than groups of values.
     """
 
     script: Script
@@ -119,37 +124,39 @@ class Function(msgspec.Struct, frozen=True):
     imports: tuple[str, ...] = ()
     is_raw: bool = False
     decompresses: bool = False
+    is_shuffled: bool = False
+    combiner: "Function | None" = None
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        return whole_lines(self._output(blocks, workspace), workspace.task.plan.input.line_bytes_max)
-
-    def _output(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        from jobrunner.runtime.user_code import ProgressMeter
-
-        def watch(items: Iterable[Any]) -> Iterator[Any]:
-            return ProgressMeter(workspace.task.progress).watch(items)
-
-        stdout, stderr = _Lines(), workspace.reporter()
-        streams = {"stdout": _text_stream(stdout, "strict"), "stderr": _text_stream(stderr, "backslashreplace")}
-        with _replaced(sys, **streams):
-            job = self._job(workspace)
-            job.sandbox(_NoInput(), stdout, stderr)
-            read, write = job.pick_protocols(self.step, self.role)
-            pairs = watch(self._pairs(job, read, blocks, watch))
-        encode = _Encoder(write, stdout.pieces, caches=self.role == "mapper")
-        count = 1
-        while count:
-            with _replaced(sys, **streams):  # Only while the job's code runs, because filters take turns.
-                is_done = not encode(islice(pairs, count))
-            block = b"".join(stdout.pieces)
-            stdout.pieces.clear()
-            yield block
-            count = 0 if is_done else min(2 * count, _PAIRS_MAX) if len(block) < BLOCK_BYTES else count // 2 or 1
-        stderr.finish()
+        run = _Run(self, workspace)
+        pairs = run.results(blocks)
+        if self.is_shuffled and run.keeps_plain_pairs:
+            pairs = yield from self._grouped(run, pairs, workspace)
+        yield from run.encoded(pairs)
         for _ in blocks:  # Reading the input to its end also checks that it has not changed.
             pass
 
-    def _job(self, workspace: Workspace) -> Any:
+    def _grouped(
+        self, run: "_Run", pairs: Iterator[Any], workspace: Workspace
+    ) -> Generator[bytes, None, Iterator[Any]]:
+        """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest.
+
+        A protocol restores such pairs exactly, so they can be grouped and combined without being encoded first.
+        """
+        bytes_max = 2 * workspace.task.plan.stage(workspace.task.stage).shuffle.buffer_bytes
+        rest = None
+        while rest is None:
+            groups, rest = run.take_groups(pairs, bytes_max)
+            combiner = _Run(self.combiner, workspace) if groups and self.combiner else None
+            if combiner and combiner.groups_by_first_field:
+                ordered = ((key, iter(groups[key])) for key in sorted(groups))
+                yield from map(Combined, combiner.encoded(combiner.reduce(ordered)))
+            else:
+                yield from run.encoded_groups(groups)
+            groups.clear()
+        return rest
+
+    def new_job(self, workspace: Workspace) -> Any:
         """Return a new instance of the job. The first call of an attempt enters the workspace and runs the script."""
         arguments = [f"--step-num={self.step}", f"--{self.role}", *self.arguments]
         if self.is_raw:
@@ -181,28 +188,112 @@ class Function(msgspec.Struct, frozen=True):
                 workspace.task.progress()
         return path
 
-    def _pairs(self, job: Any, read: Read, blocks: Iterator[bytes], watch: Callable[..., Any]) -> Iterable[Any]:
+
+class _Run:
+    """One run of a Function, with its own instance of the job."""
+
+    def __init__(self, function: Function, workspace: Workspace) -> None:
+        self._role, self._step, self._task = function.role, function.step, workspace.task
+        self._stdout, self._stderr = _Lines(), workspace.reporter()
+        self._streams = _text_stream(self._stdout, "strict"), _text_stream(self._stderr, "backslashreplace")
+        with self._redirected():
+            self._job = function.new_job(workspace)
+            self._job.sandbox(_NoInput(), self._stdout, self._stderr)
+            read, write = self._job.pick_protocols(self._step, self._role)
+        self._read, self._write = _faster_read(read), _faster_write(write)
+        self._is_read_pure = _is_pure(read)
+        self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
+        is_own = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
+        self.groups_by_first_field = self._role != "mapper" and is_own and getattr(read, "__func__", None) in _KEYED
+        self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
+
+    def _redirected(self) -> contextlib.AbstractContextManager[None]:
+        """Capture what the job prints. Use it only while the job's code runs, because filters take turns."""
+        return _replaced(sys, stdout=self._streams[0], stderr=self._streams[1])
+
+    def _watch(self, items: Iterable[Any]) -> Iterator[Any]:
+        from jobrunner.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
+
+        return ProgressMeter(self._task.progress).watch(items)
+
+    def results(self, blocks: Iterator[bytes]) -> Iterator[Any]:
         """Return the lazy results of the job's functions."""
         blocks = (re.sub(rb"\r+\n", b"\n", block) if b"\r\n" in block else block for block in blocks)
-        method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self.role]
-        is_keyed = getattr(read, "__func__", None) in _KEYED and getattr(type(job), method) is getattr(MRJob, method)
-        if self.role == "mapper" or not is_keyed:
-            lines = chain.from_iterable(block.split(b"\n")[:-1] for block in resized(blocks, BLOCK_BYTES))
-            return cast("Iterable[Any]", getattr(job, method)(watch(map(_faster_read(read), lines)), self.step))
-        decode = _Decoded(_faster_read(read)).__getitem__ if _is_pure(read) else read
-        return _reduce(job.steps()[self.step], self.role, groups_of(watch(runs_of(blocks, Fields()))), decode)
+        if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
+            return self.reduce(self._decoded(groups_of(self._watch(runs_of(blocks, Fields())))))
+        lines = chain.from_iterable(block.split(b"\n")[:-1] for block in resized(blocks, BLOCK_BYTES))
+        with self._redirected():
+            return self._watch(getattr(self._job, self._method)(self._watch(map(self._read, lines)), self._step))
 
+    def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[Any, Iterator[Any]]]:
+        decode, value_of = _Decoded(self._read).__getitem__ if self._is_read_pure else self._read, itemgetter(1)
+        for _, lines in groups:
+            key, first = decode(next(lines))
+            yield key, chain((first,), map(value_of, map(decode, lines)))
 
-def _reduce(step: Any, role: str, groups: Iterable[tuple[bytes, Iterator[bytes]]], decode: Read) -> Iterator[Any]:
-    """Call a combiner or reducer for each encoded key. mrjob would merge adjacent keys that are equal, as 1 and 1.0."""
-    function, value_of = step[role], itemgetter(1)
-    if step[f"{role}_init"]:
-        yield from step[f"{role}_init"]() or ()
-    for _, lines in groups:
-        key, first = decode(next(lines))
-        yield from function(key, chain((first,), map(value_of, map(decode, lines)))) or ()
-    if step[f"{role}_final"]:
-        yield from step[f"{role}_final"]() or ()
+    def reduce(self, groups: Iterable[tuple[Any, Iterator[Any]]]) -> Iterator[Any]:
+        """Return the lazy results of the combiner or reducer for keys and their values."""
+
+        def results() -> Iterator[Iterable[Any]]:
+            step = self._job.steps()[self._step]
+            function, first, last = (step[self._role + suffix] for suffix in ("", "_init", "_final"))
+            yield (first and first()) or ()
+            for key, values in self._watch(groups):
+                yield function(key, values) or ()
+            yield (last and last()) or ()
+
+        return self._watch(chain.from_iterable(results()))
+
+    def take_groups(self, pairs: Iterator[Any], bytes_max: int) -> tuple[dict[str, list[int]], Iterator[Any] | None]:
+        """Group pairs of a str and an int, up to about `bytes_max`.
+
+        Also return the remaining pairs, or None if there may be further groups.
+        """
+        groups, size = defaultdict[str, list[int]](list), 0
+        with self._redirected():
+            while size < bytes_max:
+                key, count = _NO_KEY, len(groups)
+                for key, value in islice(pairs, _GROUPED_PAIRS):
+                    if type(value) is not int or type(key) is not str:
+                        return groups, chain([(key, value)], pairs)
+                    groups[key].append(value)
+                if key is _NO_KEY or self._stdout.pieces:
+                    return groups, pairs
+                size += (len(groups) - count) * (_GROUP_BYTES + len(key)) + _GROUPED_PAIRS * _VALUE_BYTES
+        return groups, None
+
+    def encoded_groups(self, groups: dict[str, list[int]]) -> Iterator[bytes]:
+        """Yield the lines of grouped pairs as blocks."""
+
+        def lines() -> Iterator[bytes]:
+            for key, values in self._watch(groups.items()):
+                if values.count(values[0]) < len(values):
+                    yield from (self._write(key, value) + b"\n" for value in values)
+                    continue
+                line = self._write(key, values[0]) + b"\n"
+                step = BLOCK_BYTES // len(line) + 1
+                for left in range(len(values), 0, -step):
+                    yield line * min(left, step)
+
+        return resized(lines(), BLOCK_BYTES)
+
+    def encoded(self, pairs: Iterator[Any]) -> Iterator[bytes]:
+        """Yield the lines of pairs, and those that the job prints in between, as blocks."""
+        return whole_lines(self._pieces(pairs), self._task.plan.input.line_bytes_max)
+
+    def _pieces(self, pairs: Iterator[Any]) -> Iterator[bytes]:
+        pieces, write, count = self._stdout.pieces, self._write, 1
+        key = None
+        while key is not _NO_KEY:
+            key = _NO_KEY
+            with self._redirected():
+                for key, value in islice(pairs, count):
+                    pieces.append(write(key, value) + b"\n")
+            block = b"".join(pieces)
+            pieces.clear()
+            yield block
+            count = min(2 * count, _PAIRS_MAX) if len(block) < BLOCK_BYTES else count // 2 or 1
+        self._stderr.finish()
 
 
 class _Lines(io.RawIOBase):
@@ -235,7 +326,7 @@ def _text_stream(raw: io.RawIOBase, errors: str) -> io.TextIOWrapper:
 
 def _is_pure(method: Any) -> bool:
     """Return whether a protocol's method is mrjob's own, so that its result depends only on its arguments."""
-    return type(getattr(method, "__self__", None)).__module__ == protocols.__name__
+    return type(getattr(method, "__self__", None)).__module__ == "mrjob.protocol"
 
 
 class _Decoded(dict[bytes, tuple[Any, Any]]):
@@ -251,33 +342,6 @@ class _Decoded(dict[bytes, tuple[Any, Any]]):
                 self.clear()
             self[line] = pair
         return pair
-
-
-class _Encoder(dict[tuple[str, int], bytes]):
-    """Appends the lines of pairs to a list. If it `caches`, it keeps the line of each pair of a str and an int."""
-
-    def __init__(self, write: Write, lines: list[bytes], *, caches: bool) -> None:
-        self._write, self._lines = _faster_write(write), lines
-        self._cached_type = int if caches and _is_pure(write) else None
-
-    def __call__(self, pairs: Iterable[Any]) -> bool:
-        """Encode pairs, and return whether there were any."""
-        append, write, cached_type = self._lines.append, self._write, self._cached_type
-        key: object = self
-        for key, value in pairs:
-            if type(value) is cached_type and type(key) is str:
-                append(self[key, value])
-            else:
-                append(write(key, value) + b"\n")
-        return key is not self
-
-    def __missing__(self, pair: tuple[str, int]) -> bytes:
-        line = self._write(*pair) + b"\n"
-        if len(line) <= _CACHED_BYTES_MAX:
-            if len(self) >= _CACHE_LINES_MAX:
-                self.clear()
-            self[pair] = line
-        return line
 
 
 # For small values, json.loads and json.dumps spend most of their time in Python around the C scanner and encoder. These

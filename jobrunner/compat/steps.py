@@ -20,6 +20,7 @@ from jobrunner.compat.tasks import Combiner, Output, Pipeline, Shuffle, next_ste
 from jobrunner.compat.workspace import Filter, TaskSetup
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import FileInputFormat
+from jobrunner.formats.sequence import SequenceFile
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 
@@ -31,7 +32,7 @@ INPUT_FORMATS = (
     "TextInputFormat", "KeyValueTextInputFormat", "NLineInputFormat", "CombineTextInputFormat",
     "SequenceFileAsTextInputFormat", "SequenceFileInputFormat",
 )  # fmt: skip
-OUTPUT_FORMATS = ("TextOutputFormat",)
+OUTPUT_FORMATS = ("TextOutputFormat", "SequenceFileOutputFormat")
 PARTITIONERS = ("HashPartitioner", "KeyFieldBasedPartitioner")
 
 
@@ -70,6 +71,12 @@ def mapper_separator(kind: str, properties: Properties) -> bytes | None:
     return None if ignores_key else properties.separator("stream.map.input.field.separator")
 
 
+class SequenceParts(SequenceFile, frozen=True):
+    """SequenceFiles with Hadoop's part names."""
+
+    extension = ""
+
+
 class Stage(msgspec.Struct, frozen=True):
     """A mapper or reducer. `is_text` is false for a Java class, whose lines have INTERNAL_SEPARATOR."""
 
@@ -92,6 +99,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     reducer: Stage | None = None
     reducers: int = 0
     partitioner: str = PARTITIONERS[0]
+    output_format: str = OUTPUT_FORMATS[0]  # Of the last step.
     keeps_lines: bool = False
     file_scheme: str = "file:"
 
@@ -131,6 +139,8 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     def _sink(self, fields: Fields, *, is_last: bool) -> Any:
         if not is_last:
             return next_step
+        if self.output_format == "SequenceFileOutputFormat":
+            return Output(fields)
         if self.keeps_lines:
             return Output()
         return Output(fields, self.properties.separator("mapreduce.output.textoutputformat.separator"))
@@ -206,8 +216,14 @@ def build_job(
             last = graph.read(f"{prefix}map", urls, mapper, format=format)
         if reducer is not None:
             last = graph.reduce(reduces, reducer, last, tasks=step.reducers, partition=mapper.sink.shuffling)
-    graph.write(last, format="hadoop")
     settings = _settings([step.properties for step in steps])
+    if steps[-1].output_format == "SequenceFileOutputFormat":  # Readers detect its compression, so any will do.
+        graph.write(last, format=SequenceParts(key_class="Text", value_class="Text"))
+    else:
+        graph.write(last, format="hadoop")
+        if steps[-1].properties.flag(_COMPRESS, False):
+            codec = steps[-1].properties.text(f"{_COMPRESS}.codec", "DefaultCodec")
+            settings["output.compression"] = _CODECS[choose_class(f"{_COMPRESS}.codec", codec, tuple(_CODECS))]
     for step in steps:
         step.properties.require("fs.defaultFS", "file:///", "local")
         for column in ("map.output.key", "map.output.value", "job.output.key", "job.output.value"):
@@ -233,7 +249,4 @@ def _settings(steps: Sequence[Properties]) -> dict[str, Any]:
         settings["attempt.failures_max"] = attempts
     if False in [step.flag(f"mapreduce.{side}.speculative", True) for step, side in sides]:
         settings["attempt.speculation_percent"] = 0
-    if steps[-1].flag(_COMPRESS, False):
-        codec = steps[-1].text(f"{_COMPRESS}.codec", "DefaultCodec")
-        settings["output.compression"] = _CODECS[choose_class(f"{_COMPRESS}.codec", codec, tuple(_CODECS))]
     return settings

@@ -51,8 +51,8 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
         reducer=reducer,
         reducers=reducers,
         partitioner=choose_class("-partitioner", line.one("partitioner"), steps.PARTITIONERS),
+        output_format=choose_class("-outputformat", line.one("outputformat"), steps.OUTPUT_FORMATS),
     )
-    choose_class("-outputformat", line.one("outputformat"), steps.OUTPUT_FORMATS)
     format = _input_format(line, step)
     name = properties.text("mapreduce.job.name")
     job, unused = steps.build_job([step], line.inputs, format, files, name=name)

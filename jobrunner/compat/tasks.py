@@ -10,7 +10,7 @@ Between steps, a value is just a block.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, pairwise
+from itertools import chain, groupby, pairwise
 from typing import Any
 
 import msgspec
@@ -18,6 +18,7 @@ import msgspec
 from jobrunner.compat.key_fields import Shuffling
 from jobrunner.compat.lines import (
     BLOCK_BYTES,
+    Combined,
     Fields,
     block_of,
     cells,
@@ -72,7 +73,7 @@ class Shuffle(msgspec.Struct, frozen=True):
             packed.sort()
             data, offsets = contents(lines.take(arrow.number_column(line_numbers[packed & 0xFFFFFFFF])))
             blocks = column_of(data, offsets[np.append(0, np.cumsum(np.bincount(key_numbers)))])
-            repeats = np.ones(len(blocks))
+            repeats = np.ones(len(blocks), np.int64)
         return self.shuffling.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
 
 
@@ -93,6 +94,13 @@ class Combiner(msgspec.Struct, frozen=True):
     filters: tuple[Filter, ...]
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+        for is_combined, some in groupby(blocks, lambda block: isinstance(block, Combined)):
+            if is_combined:
+                yield from some
+            else:
+                yield from self._combine(some, workspace)
+
+    def _combine(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         from jobrunner.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
 
         for chunk in _chunks(blocks, workspace):

@@ -186,6 +186,19 @@ def arguments(case: Case, source: Path, output: Path) -> list[str]:
     return [*ordered, "-input", str(source), "-output", str(output)]
 
 
+@pytest.mark.extended
+def test_hadoop_reads_sequence_file_output(cluster: LocalCluster, tmp_path: Path) -> None:
+    (tmp_path / "in").write_text("b\t1\t2\nnaïve\n")
+    words = ["-input", str(tmp_path / "in"), "-mapper", "cat", "-numReduceTasks", "3"]
+    with SideFiles() as files:
+        job = streaming_job(CommandLine.parse([*words, "-outputformat", "SequenceFileOutputFormat"]), files)
+    cluster.client.submit(job, output=tmp_path / "out").wait()
+    assert sorted(path.name for path in tmp_path.glob("out/part-*")) == ["part-00000", "part-00001", "part-00002"]
+    words = ["-D", "stream.map.input.field.separator==", "-inputformat", "SequenceFileInputFormat", "-mapper", "cat"]
+    assert hadoop.run_streaming([[*words, "-input", "out", "-output", "text"]], tmp_path) == [0]
+    assert (tmp_path / "text/part-00000").read_text() == "b=1\t2\nnaïve=\t\n"
+
+
 SEEDS = range(int(os.environ.get("JOBRUNNER_SEED", "10")), int(os.environ.get("JOBRUNNER_SEED", "10")) + 40)
 SUITES = {
     "some": {name: FIXED[name] for name in IN_CI} | {f"seed {seed}": generated(seed) for seed in range(4)},

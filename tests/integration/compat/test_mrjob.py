@@ -1,6 +1,7 @@
 """mrjob scripts give the output of mrjob's own runners. The example jobs come from its installed package."""
 
 import contextlib
+import dataclasses
 import gzip
 import json
 import os
@@ -37,13 +38,15 @@ def extended(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.extended)
 
 
-def run(cluster: LocalCluster, script: Path | str, arguments: list[str], output: Path) -> tuple[list[bytes], Any]:
+def run(
+    cluster: LocalCluster, script: Path | str, arguments: list[str], output: Path, settings: Any = None
+) -> tuple[list[bytes], Any]:
     """Return the sorted lines and the counters."""
     from jobrunner.compat.mrjob_jobs import mrjob_job
 
     with SideFiles() as files:
         job = mrjob_job(str(script), ["--no-conf", *arguments], files, output=None)
-        handle = cluster.client.submit(job, output=output)
+        handle = cluster.client.submit(dataclasses.replace(job, _settings=settings or job._settings), output=output)
     result = handle.wait()
     assert {path.name for path in output.glob("part-*")} >= {"part-00000"}
     return sorted(b"".join(map(Path.read_bytes, output.glob("part-*"))).split(b"\n")), result.counters
@@ -174,6 +177,24 @@ def test_script_agrees(name: str, cluster: LocalCluster, tmp_path: Path) -> None
     lines, _ = run(cluster, script, arguments, tmp_path / "ours")
     assert lines == reference(script, arguments, tmp_path / "theirs", "local" if name == "commands" else "inline")
     assert len(lines) > 2
+
+
+@pytest.mark.parametrize("combiner", ["combiner", "unused"])
+def test_grouped_and_encoded_pairs_keep_their_order(combiner: str, cluster: LocalCluster, tmp_path: Path) -> None:
+    """The small buffer takes several rounds of groups, before a float ends the shortcut for integers."""
+    body = f"""
+def mapper(self, _, line):
+    if line == "b a 1":
+        yield from ((str(number % 7), number if number % 7 else 1) for number in range(30_000))
+        yield from [("3", 0.5), ("3", 1)]
+def {combiner}(self, key, values):
+    yield key, list(values)
+def reducer(self, key, values):
+    yield key, [item for value in values for item in (value if isinstance(value, list) else [value])]
+"""
+    script, arguments = write_script(tmp_path, body), [str(tmp_path / "in.txt")]
+    lines, _ = run(cluster, script, arguments, tmp_path / "ours", {"shuffle.buffer_bytes_max": 65_536})
+    assert lines == reference(script, arguments, tmp_path / "theirs")
 
 
 def test_keys_group_by_encoded_form(cluster: LocalCluster, tmp_path: Path) -> None:

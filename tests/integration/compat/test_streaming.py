@@ -4,6 +4,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,22 @@ def test_stuck_program_fails_and_is_killed(script: str, message: str, cluster: L
         run(cluster, "a\n", ["-mapper", "stuck.sh", "-Dmapreduce.task.timeout=2000"])
     assert not any(process_alive(int(pid)) for pid in Path("pids").read_text().split())
     assert not Path("out").exists()
+
+
+def test_killed_job_ends_its_programs(cluster: LocalCluster, tmp_path: Path) -> None:
+    """A program has its own process group, so the kill of the slot's group alone would miss it."""
+    Path("in").write_text("a\n")
+    Path("slow.sh").write_text(f"sleep 600 & echo $$ $! > pids; mv pids {tmp_path}; wait")
+    with SideFiles() as files:
+        job = streaming_job(CommandLine.parse(["-input", "in", "-mapper", "slow.sh"]), files)
+        handle = cluster.client.submit(job, output="out")
+    while not (Path("pids").exists() and Path("pids").read_text()):
+        time.sleep(0.05)
+    handle.kill()
+    deadline = time.monotonic() + 60
+    while any(process_alive(int(pid)) for pid in Path("pids").read_text().split()):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
 
 
 def test_tasks_have_private_directories_with_shipped_files(cluster: LocalCluster) -> None:

@@ -38,7 +38,7 @@ def test_combiner_keeps_secondary_sort() -> None:
     assert run(options, [f"k\t{number}\tv" for number in (1, 3, 5, 2, 4)]) == [f"k\t{n}\tv" for n in range(1, 6)]
 
 
-def test_keys_that_compare_equal_stay_distinct() -> None:
+def test_keys_that_compare_equal_are_sorted_by_bytes() -> None:
     options = f"-mapper cat -reducer cat {COMPARATOR} -D mapred.text.key.comparator.options=-n"
     assert run(options, ["1.50\ta", " 3\tb", "1.5\tc", "1.50\td"]) == ["1.5\tc", "1.50\ta", "1.50\td", " 3\tb"]
 
