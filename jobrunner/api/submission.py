@@ -293,7 +293,9 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
     _check_table_is_alone(spec, settings)
     is_to_table = is_table(spec.output_format)
     committer = committer_named(TABLE) if is_to_table else choose_committer(spec.output, settings.output.commit)
-    request = OutputRequest(spec.output, spec.if_exists, inputs, spec.job, spec.output_format, sources)
+    request = OutputRequest(
+        spec.output, spec.if_exists, inputs, spec.job, spec.output_format, sources, bool(spec.limit)
+    )
     target = committer.validate(request)
     refuse_ray_working_directory("output", target.url)
     if spec.if_exists == "replace":

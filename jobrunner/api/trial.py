@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from jobrunner.api.definition import JobDefinition
 from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.formats.registry import is_table
 from jobrunner.functions.decorators import is_batch, stream_of
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
 from jobrunner.spec.settings import Settings
@@ -20,12 +19,10 @@ if TYPE_CHECKING:
 
 
 def check_trial_output(spec: "JobSpec", target: OutputTarget) -> None:
-    """Raise SpecError if a trial would replace the result of a full run, or could be mistaken for one."""
+    """Raise SpecError if a trial would replace the result of a full run."""
     from jobrunner.commit.reader import open_output
 
-    if is_table(spec.output_format):
-        raise SpecError("limit: found a table as the output, allowed: a directory, such as one of Parquet files")
-    if spec.if_exists == "error":
+    if spec.if_exists == "error":  # Also for a table, whose committer lets a trial only create one.
         return
     try:
         is_trial = bool(open_output(target.url).manifest.limit)

@@ -60,6 +60,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     job: JobId = JobId("")
     format: PlannedFormat = None
     sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
+    is_trial: bool = False  # The job has a limit.
 
 
 class AttemptFiles(Protocol):

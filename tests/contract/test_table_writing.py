@@ -423,6 +423,15 @@ def test_job_is_refused_before_any_work(lake: Lake, tmp_path: Path, fields: Any,
     assert list(tmp_path.iterdir()) == []
 
 
+def test_trial_creates_a_table_but_does_not_change_one(lake: Lake) -> None:
+    job = jr.Job(map=lambda n: [{"n": n}], output_format=lake.format(mode="append"))
+    request = make_request(job, items=[1, 2], output=lake.name, limit=1)
+    assert prepare(job, request, Settings(), slots=lambda: 1).plan.output.format.target.mode == "error"
+    lake.write(ONE)
+    with pytest.raises(SpecError, match=r"limit: .* exists"):
+        prepare(job, request, Settings(), slots=lambda: 1)
+
+
 def test_run_inline_touches_no_table(lake: Lake, tmp_path: Path) -> None:
     job = jr.Job(map=lambda line: [{"day": line, "n": 1}], output_format=lake.format(partition_by=["day"]))
     assert run_inline(job, ["a"]) == ONE and list(tmp_path.iterdir()) == []

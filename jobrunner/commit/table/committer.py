@@ -57,12 +57,15 @@ class TableCommitter(OutputCommitter):
             snapshot = table.load()
             location = snapshot.location if snapshot else table.new_location()
             _check_job_is_new(TableJob(open_directory(location), address, request.job, OutputSection()), snapshot)
-            if snapshot and format.mode == "error" and not snapshot.is_placeholder():
+            mode = "error" if request.is_trial else format.mode  # Also if the table appears while the trial runs.
+            if snapshot and mode == "error" and not snapshot.is_placeholder():
+                if request.is_trial:
+                    raise SpecError(f"limit: {address} exists, and a trial must not change it; choose another output")
                 raise SpecError(f"output: {address} exists; set mode to append, overwrite or overwrite_partitions")
             layout = snapshot.layout(format.mode) if snapshot else None
             overwrites_input = format.mode in OVERWRITING and location in _input_locations(request)
         read_version = snapshot.version if snapshot and overwrites_input else None
-        target = Target(address, format.mode, format.partition_fields(), layout, read_version)
+        target = Target(address, mode, format.partition_fields(), layout, read_version)
         target = plan_layout(target, format.row_schema())
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)
