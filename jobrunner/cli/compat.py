@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 # The options of `run` that these jobs have their own way to express, or that would have no effect.
 # `resume` would be unsafe, because no fingerprint shows whether an external program has changed.
+# `limit` could not limit a `mapper_raw`, which reads its file itself.
 _REPLACED = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
-    "rate_limit", "resume",
+    "rate_limit", "resume", "limit",
 )  # fmt: skip
 _MRJOB = Extra("mrjob", ("mrjob", "pipes", "distutils"))
 

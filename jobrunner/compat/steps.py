@@ -214,8 +214,10 @@ def build_job(
             last = graph.map(f"{prefix}map", mapper, last)
         else:
             last = graph.read(f"{prefix}map", urls, mapper, format=format)
+        graph.describe(last, "the mapper and the combiner" if step.combiner else "the mapper")
         if reducer is not None:
             last = graph.reduce(reduces, reducer, last, tasks=step.reducers, partition=mapper.sink.shuffling)
+            graph.describe(last, "the reducer")
     settings = _settings([step.properties for step in steps])
     if steps[-1].output_format == "SequenceFileOutputFormat":  # Readers detect its compression, so any will do.
         graph.write(last, format=SequenceParts(key_class="Text", value_class="Text"))
