@@ -182,7 +182,9 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobE
 def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStatus:
     submit, labels = built.submit, built.submit.labels or {}
     stages = [
-        StageStatus(one.name, one.kind, one.tasks, local.done[one.name], 0, {}, edges=one.edges, label=labels[one.name])
+        StageStatus(
+            one.name, one.kind, one.tasks, local.done[one.name], 0, {}, edges=one.edges, label=labels.get(one.name, "")
+        )
         for one in submit.stages
     ]
     files = [] if error else [file for done in local.sealed.values() for file in done.files]

@@ -5,16 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import Job, Output, open_output
-from jobrunner.api.shipping.pickling import step_codes
+from jobrunner.api.inline import LocalJob
+from jobrunner.api.shipping.pickling import snapshot_of
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.registry import committer_for
-from jobrunner.ids import AttemptId
 from jobrunner.planner.plan import decode_plan
-from jobrunner.protocol.worker import OutputDone, Winner, Winners
-from jobrunner.runtime.job_code import JobCode
-from jobrunner.runtime.replay import LocalAttempts
+from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.settings import InputSection, Settings
-from jobrunner.testing.inline import _run_all
 
 
 def run_locally(job: Job, directory: Path, source: str | list[str], name: str = "out", **options: Any) -> Output:
@@ -29,21 +26,16 @@ def run_locally(job: Job, directory: Path, source: str | list[str], name: str = 
     request = make_request(job, input=source, output=output, **options)
     built = prepare(job, request, Settings(input=InputSection(split_files_max=1)), slots=lambda: 1, one_host=True)
     plan = decode_plan(built.blobs[built.submit.plan])
-    attempts, winners = LocalAttempts(JobCode(plan, "", step_codes(job)), home), dict[int, Winner]()
-
-    def run(attempt: AttemptId, **more: Any) -> Any:
-        done = attempts.run(attempt, **more)
-        if isinstance(done, OutputDone):
-            partition = plan.output_partition(attempt)
-            winners[partition] = Winner(partition, attempt.attempt, done.token, done.files)
-        return done
-
+    local = LocalJob(job, snapshot_of(job), built.blobs[plan.code])
     committer = committer_for(plan)
     committer.write_sentinel()
     try:
         committer.set_up()
-        _run_all(run, plan)
-        committer.publish(Winners(list(winners.values()), {}))
+        with local.entered():
+            local.run(plan)
+        sealed = local.sealed.values()
+        winners = [Winner(plan.output_partition(it.attempt), it.attempt.attempt, it.token, it.files) for it in sealed]
+        committer.publish(Winners(winners, {}))
     finally:
         committer.clean_up()
     return open_output(output)

@@ -390,6 +390,12 @@ def test_named_outputs_together_with_bad_records(tmp_path: Path, reduce: Any) ->
     assert json.loads(kept.read_text())["record"] == "bad"
 
 
+def test_inline_run_has_side_stages(tmp_path: Path) -> None:
+    job = jr.Job(map=noting_map, reduce=jr.Sum(), outputs={"seen": "jsonl"})
+    result = job.run(items=["a", "a"], output=tmp_path / "out", inline=True)
+    assert len(list(jr.open_output(result.output, name="seen"))) == 2
+
+
 def test_misuse_of_named_outputs_is_an_error() -> None:
     def partition(key: str, reducers: int) -> int:
         jr.named_output("seen").write({})
