@@ -19,6 +19,7 @@ from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.api.shipping.stage_fingerprint import CodeFingerprint, JobFingerprinter
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
+from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.pickling import memo_classes
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import combiner_of
@@ -244,7 +245,7 @@ def _map_roles(step: StepCode) -> dict[str, Any]:
         "map function": step.map,
         "combine function": combiner_of(step),
         "partition function": step.partition,
-        "kind of reduce function": (step.reduce is not None,),
+        "kind of reduce function": (step.reduce is not None, takes_headers(step.reduce)),
     }
 
 

@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from jobrunner import Client
+from jobrunner import Client, system
 from jobrunner.testing.local import LocalCluster
 from tests.benchmarks.wordcount_python import gen
 
@@ -75,7 +75,7 @@ def resume(home: Path, map_seconds: float) -> None:
     (home / "lines.txt").write_text("".join(f"{number * 7919 % 100_003:06}\n" for number in range(_LINES)))
     began = time.process_time()
     hashlib.pbkdf2_hmac("sha256", b"line", b"salt", 200_000)
-    per_line_s = map_seconds * (os.cpu_count() or 1) / _LINES
+    per_line_s = map_seconds * system.cpu_count() / _LINES
     iterations = max(1, round(per_line_s / (time.process_time() - began) * 200_000))
     words = ["jobs.py:expensive", "lines.txt", "--mappers", "16", "--param", f"iterations={iterations}"]
     (home / "jobs.py").write_text(JOBS.replace("min(values)", "minimum(values)"))

@@ -360,3 +360,27 @@ def test_parts_of_a_table_are_reused(project: Project) -> None:
     outcome = project.run(resume=True)
     assert (outcome.error, outcome.reused) == (None, {"map": 3})
     assert sorted(row["number"] for row in outcome.records) == [0, 1, 2, 3, 10, 11, 12, 20, 21, 22]
+
+
+MODEL = """
+import jobrunner as jr
+
+
+class Model:
+    def setup_slot(self):
+        self.factor = jr.param("factor", 1)
+
+    async def __call__(self, item):
+        yield item, item * self.factor
+
+
+job = jr.Job(map=Model)
+"""
+
+
+def test_items_are_compared_by_value_and_setup_slot_counts_as_code(project: Project) -> None:
+    project.write("flow.py", MODEL)
+    project.run(items=[1, 2, 3], mappers=3)
+    assert project.resume(items=[1, 5, 3], mappers=3).reused == {"map": 2}
+    project.edit('"factor", 1', '"factor", 2')
+    assert project.resume(items=[1, 5, 3], mappers=3).reused == {"map": 0}
