@@ -18,13 +18,14 @@ class Embed:
     def setup_slot(self) -> None:
         import onnxruntime
         from huggingface_hub import hf_hub_download
-        from tokenizers import Tokenizer
+        from tokenizers import Padding, Tokenizer
 
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = 1  # The slots already use all CPUs.
         self.model = onnxruntime.InferenceSession(hf_hub_download(MODEL, "onnx/model.onnx"), options)
-        self.tokenizer = Tokenizer.from_file(hf_hub_download(MODEL, "tokenizer.json"))
-        self.tokenizer.enable_padding()  # To the longest text of each batch.
+        tokenizer = Tokenizer.from_file(hf_hub_download(MODEL, "tokenizer.json"))
+        tokenizer.padding = Padding()  # To the longest text of each batch.
+        self.tokenizer = tokenizer.compile()
         jr.counter("models loaded").add()
 
     def __call__(self, documents: pa.RecordBatch) -> pa.RecordBatch:
@@ -38,4 +39,4 @@ class Embed:
 
 documents = jr.read_json("examples/data/documents.jsonl")
 embedded = documents.map_batches(Embed, batch_size=32)
-job = embedded.to_job("parquet", requirements=["huggingface-hub", "onnxruntime", "tokenizers"])
+job = embedded.to_job("parquet", requirements=["huggingface-hub", "onnxruntime", "tokenizers>=1,<2"])

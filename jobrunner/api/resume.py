@@ -30,7 +30,7 @@ from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.resume.records import JOURNAL, digest, encode_records, run_of
 from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms
 from jobrunner.spec.settings import ResumeSection
-from jobrunner.storage.urls import canonical_url, refuse_password, shown_url
+from jobrunner.storage.urls import canonical_url, refuse_password, refuse_ray_working_directory, shown_url
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
     from jobrunner.resume.matching import History, KeptTask, StageMatch
@@ -74,6 +74,7 @@ def check_checkpoint(url: str, output: str) -> str:
     """Return the canonical URL of a checkpoint for a canonical output. Raises SpecError."""
     refuse_password(url, "checkpoint")
     checkpoint = canonical_url(url)
+    refuse_ray_working_directory("checkpoint", checkpoint)
     if f"{checkpoint}/".startswith(f"{output}/") or f"{output}/".startswith(f"{checkpoint_store(checkpoint).url}/"):
         raise SpecError(f"checkpoint: found {shown_url(url)}, allowed: a location outside the output")
     return checkpoint

@@ -158,7 +158,7 @@ class Dataset(Generic[T]):
     ) -> "Dataset[Any]":
         _check_function(kind, fn)
         check_call_limits(concurrency, rate_limit, [fn])
-        limits = CallLimits(concurrency or 0, float(rate_limit or 0)) if concurrency or rate_limit else None
+        limits = CallLimits(concurrency or 0, float(rate_limit or 0))
         call = called(kind.method, short_name(fn), short_name(fn))
         return Dataset(Narrow(call, (self._node,), kind(fn, limits, **options)))
 

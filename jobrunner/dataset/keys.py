@@ -26,11 +26,11 @@ _SHOWN_FIELDS = 20
 _MISSING: Any = object()
 
 
-def blame(error: _Error, record: Any, *, is_current: bool = True) -> _Error:
+def blame(error: _Error, record: Any) -> _Error:
     """Make the failure report show this record, and return the error."""
     from jobrunner.runtime.user_code import blame_record
 
-    blame_record(error, record, is_current=is_current)
+    blame_record(error, record)
     return error
 
 

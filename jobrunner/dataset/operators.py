@@ -179,7 +179,7 @@ class Apply(Operator, frozen=True):
         )
         for record, results, error in calls.run((record, record) for record in map(copy, items)):
             if error is not None:
-                raise error if self.takes_batches else blame(error, record, is_current=False)
+                raise error if self.takes_batches else blame(error, record)
             yield from results
 
 

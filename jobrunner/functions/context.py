@@ -4,6 +4,7 @@ A process has at most one current task. Map and reduce attempts set it while use
 `jobrunner.testing.run_inline`. Without a current task, they raise OutsideTask.
 """
 
+import copy
 import os
 import re
 import time
@@ -64,8 +65,15 @@ class SharedSplit(msgspec.Struct, frozen=True):
     path = start = length = property(_refuse)
 
 
-# Overrides `Task.split` in a call of an async function, because the task has read further records in the meantime.
-record_split: ContextVar[SplitInfo | SharedSplit | None] = ContextVar("record_split")
+class AsyncCall(msgspec.Struct):
+    """The context of one call of an async function, whose task has read further records in the meantime."""
+
+    split: SplitInfo | SharedSplit | None
+    # Rows for named outputs, which are written in the order of the input. None once the call's turn is over.
+    named_rows: list[tuple[str, Any]] | None = msgspec.field(default_factory=list)
+
+
+current_call: ContextVar[AsyncCall | None] = ContextVar("current_call", default=None)
 
 
 class Counter(msgspec.Struct):
@@ -101,7 +109,11 @@ class NamedOutput(msgspec.Struct, frozen=True):
         The row is copied. It becomes part of the output only if the other results of this attempt do. Fails the job if
         the name is not declared, or if a combine or partition function calls this.
         """
-        task().write_named(self.name, row)
+        call = current_call.get()
+        if call is not None and call.named_rows is not None:
+            call.named_rows.append((self.name, copy.deepcopy(row)))
+        else:
+            task().write_named(self.name, row)
 
 
 def _refuse_named_row(name: str, row: Any) -> None:
@@ -124,6 +136,7 @@ class Task:
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     write_named: Callable[[str, Any], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
+    cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, param_texts: dict[str, str]) -> None:
@@ -138,7 +151,8 @@ class Task:
     @property
     def split(self) -> SplitInfo | SharedSplit | None:
         """The byte range that contains the current record. None in reduce tasks and in later steps."""
-        return record_split.get(self._split)
+        call = current_call.get()
+        return self._split if call is None else call.split
 
     @split.setter
     def split(self, split: SplitInfo | SharedSplit | None) -> None:

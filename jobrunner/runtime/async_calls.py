@@ -18,10 +18,11 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from jobrunner.formats.values.object_reuse import is_large
-from jobrunner.functions.context import PROGRESS_S, SharedSplit, SplitInfo, record_split, task
+from jobrunner.functions.context import PROGRESS_S, AsyncCall, current_call, task
 from jobrunner.functions.rate_limit import RateLimiter
 from jobrunner.functions.slot_state import slot_state
 from jobrunner.functions.user_function import UserFunction
+from jobrunner.runtime.user_code import RecordCursor
 
 CONCURRENCY = 16  # The default number of calls in flight.
 WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
@@ -33,7 +34,8 @@ Tag = TypeVar("Tag")
 
 class _Call(msgspec.Struct, Generic[Tag], eq=False):
     tag: Tag
-    split: SplitInfo | SharedSplit | None
+    context: AsyncCall
+    mark: RecordCursor | None  # The input record from which the argument comes.
     items: list[Any] = []
     error: BaseException | None = None
     is_done: bool = False
@@ -62,6 +64,7 @@ class AsyncCalls(Generic[Tag]):
         self._function, self._returned, self._yielded, self._skips = function.call, returned, yielded, skips
         self._reads_input = function.whole
         self._task, self._slot = task(), slot_state()
+        self._cursor: RecordCursor = self._task.cursor or RecordCursor()
         self._limiter = self._slot.limiter(function.limits) if function.limits.rate else None
         self._concurrency = function.limits.concurrency or CONCURRENCY
         self._window_max = self._concurrency * (1 if batches else WINDOW_FACTOR)
@@ -76,7 +79,7 @@ class AsyncCalls(Generic[Tag]):
         """Call the function for each (tag, argument), and yield (tag, items, error) in the same order.
 
         The items of an async generator may come in several parts. Unless `skips` is set, the consumer must stop at the
-        first error. While it handles a result, `task().split` is that of the argument.
+        first error. While it handles a result, `task().split` and the task's cursor are those of the argument.
         """
         window, unread, ran_at = self._window, iter(arguments), time.monotonic()
         has_more = True
@@ -106,7 +109,7 @@ class AsyncCalls(Generic[Tag]):
     def _start_next(self, unread: Iterator[tuple[Tag, Any]]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
         for tag, argument in unread:
-            call = _Call(tag, self._task.split)
+            call = _Call(tag, AsyncCall(self._task.split), None if self._reads_input else self._cursor.mark())
             call.task = self._slot.loop.create_task(self._call(call, argument))
             self._window.append(call)
             self._running += 1
@@ -118,14 +121,18 @@ class AsyncCalls(Generic[Tag]):
         if call.is_done:
             self._window.popleft()
         _complete(call.consumed)
-        split, self._task.split = self._task.split, call.split
+        before = self._task.split, self._cursor.pinned
+        self._task.split, self._cursor.pinned = call.context.split, call.mark
+        rows, call.context.named_rows = call.context.named_rows, None if call.is_done else []
+        for name, row in rows or ():
+            self._task.write_named(name, row)
         yield call.tag, items, call.error
-        self._task.split = split
+        self._task.split, self._cursor.pinned = before
         self._task.progress()
 
     async def _call(self, call: _Call[Tag], argument: Any) -> None:
         if not self._reads_input:
-            record_split.set(call.split)
+            current_call.set(call.context)
         try:
             if self._limiter is not None:
                 await self._take_permit(self._limiter)

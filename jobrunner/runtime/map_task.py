@@ -17,7 +17,6 @@ from jobrunner.errors import BadInput, JobrunnerError
 from jobrunner.failpoints import failpoint
 from jobrunner.files import empty_directory
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.lines import BatchReader, count_lines
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
@@ -155,7 +154,7 @@ class MapRunner:
         self.bad = records.bad
         self._input = records
         self._whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
-        self._cursor = RecordCursor()
+        self._cursor = task.cursor = RecordCursor()
         self._meter = ProgressMeter(task.progress)
         self._records = 0
         self._written = 0  # Records that the meter has not counted.
@@ -305,35 +304,18 @@ class MapRunner:
             batches=function.batch,
             skips=skips,
         )
-        arguments = [(None, read_once(self._steps()))] if function.whole else self._located_arguments()
-        for located, items, error in calls.run(arguments):
-            if located is not None:
-                self._cursor.point_at(*located)
+        arguments: Iterable[Any] = self._batches() if function.batch else chain.from_iterable(self._steps())
+        if function.whole:
+            arguments = [read_once(self._steps())]
+        keeps = self.bad.plan.on_error == "keep"  # The function may mutate the record.
+        for original, items, error in calls.run((copy_if_mutable(one) if keeps else None, one) for one in arguments):
             if error is None:
                 yield items
             elif skips:
-                self._skip(located[2][0], error)
+                self._skip(original, error)
             else:
                 raise error
-            if located is not None:
-                self._cursor.leave()
         self._leave_input()
-
-    def _located_arguments(self) -> Iterator[tuple[tuple[RecordReader, int, list[Any]], Any]]:
-        """Yield each record or batch, after the arguments with which `RecordCursor.point_at` finds it again."""
-        if self.function.batch:
-            for source in self._input.batches():
-                for batch in phased("read", source.batches()):
-                    self._records += len(batch)
-                    yield (source.positions(1), 0, []), batch
-            return
-        keeps = self.bad.plan.on_error == "keep"
-        for source in self._input.records():
-            for records in phased("read", source):
-                positions = source.positions(len(records))
-                for index, record in enumerate(records):
-                    self._records += 1
-                    yield (positions, index, [copy_if_mutable(record) if keeps else record]), record
 
     def _map_batches(self) -> Iterator[Any]:
         for batch in self._batches():
@@ -365,7 +347,7 @@ class MapRunner:
         clock = self.task.clock
         for source in self._input.records():
             for records in phased("read", source):
-                self._cursor.enter(source)
+                self._cursor.enter(source, len(records))
                 end = 0
                 while end < len(records):
                     started = clock()

@@ -112,10 +112,14 @@ class RecordCursor:
         self._end = 0  # End index of the current step in the source's latest record list.
         self._step: Iterator[Any] = iter(())
         self._records: list[Any] = []  # Records of the current step.
+        self._count = 0
+        self._positions: RecordReader | None = None
+        self.pinned: RecordCursor | None = None  # A mark that overrides the current record.
 
-    def enter(self, source: RecordReader) -> None:
-        """Start a new record list or batch from `source`."""
+    def enter(self, source: RecordReader, count: int = 1) -> None:
+        """Start a new batch, or a list of `count` records, from `source`."""
         self._source, self._end, self._step, self._records = source, 0, iter(()), []
+        self._count, self._positions = count, None
 
     def leave(self) -> None:
         """Clear the current record until the next `enter`."""
@@ -126,18 +130,30 @@ class RecordCursor:
         self._end, self._step, self._records = end, iter(records), records
         return self._step
 
-    def point_at(self, source: RecordReader, index: int, record: list[Any]) -> None:
-        """Make the record at `index` the current one. `record` contains it, or is empty for a batch."""
-        self._source, self._end, self._step, self._records = source, index + 1, iter(()), record
+    def mark(self) -> "RecordCursor":
+        """Return a cursor that stays at the current record when this one advances."""
+        if self.pinned is not None:
+            return self.pinned
+        mark, left = RecordCursor(), length_hint(self._step)
+        if self._source is not None:
+            if self._positions is None:
+                self._positions = self._source.positions(self._count)
+            index = len(self._records) - left - 1
+            mark._source, mark._end, mark._records = self._positions, self._end - left, self._records[index : index + 1]
+        return mark
 
     def position(self) -> RecordPosition | None:
         """Return the position of the current record or batch, or None if it is not from a file."""
+        if self.pinned is not None:
+            return self.pinned.position()
         if self._source is None:
             return None
         return self._source.position(max(0, self._end - length_hint(self._step) - 1))
 
     def shown_record(self) -> str:
         """Return a prefix of the current record, or "" for a batch."""
+        if self.pinned is not None:
+            return self.pinned.shown_record()
         index = len(self._records) - length_hint(self._step) - 1
         return _shown_record(self._records[index]) if 0 <= index < len(self._records) else ""
 
@@ -196,12 +212,9 @@ def original_error(error: BaseException) -> BaseException:
     return cause if isinstance(cause, StopIteration) and str(error) == "generator raised StopIteration" else error
 
 
-def blame_record(error: BaseException, record: Any, *, is_current: bool = True) -> None:
-    """Make the failure report show `record`, the argument of a function that follows others in its stage.
-
-    Unless it `is_current`, the task has read further records since, so the report has no position.
-    """
-    error.__dict__.setdefault(_BLAMED, (_shown_record(record), is_current))
+def blame_record(error: BaseException, record: Any) -> None:
+    """Make the failure report show `record`, the argument of a function that follows others in its stage."""
+    error.__dict__.setdefault(_BLAMED, _shown_record(record))
 
 
 def describe_failure(error: BaseException) -> FailureReport:
@@ -214,10 +227,10 @@ def describe_failure(error: BaseException) -> FailureReport:
         if isinstance(error, BadRecord):
             error.add_note(_BAD_RECORD)
     error = original_error(error)
-    record, is_current = error.__dict__.get(_BLAMED, (record, True))
+    record = error.__dict__.get(_BLAMED, record)
     if isinstance(error, ModuleNotFoundError):
         error.add_note(_NO_MODULE)
-    return FailureReport(_cause(error), summary(error), user_traceback(error), position if is_current else None, record)
+    return FailureReport(_cause(error), summary(error), user_traceback(error), position, record)
 
 
 def summary(error: BaseException) -> str:

@@ -27,6 +27,7 @@ import msgspec
 
 from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names
 from jobrunner.api.shipping.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.planner.code_bundle import MAIN_ALIAS, Bundle
 from jobrunner.resume.records import digest
 from jobrunner.runtime.loading.fingerprint import global_names, has_foreign_metaclass
@@ -302,6 +303,8 @@ class _StageSnapshot(JobSnapshot):
     def _of_object(self, value: Any) -> Any:
         if id(value) in self.class_numbers:
             return "class", self._label(value)
+        if type(value) is CallLimits:  # They change only the timing, and are often lowered after a failure.
+            return "limits"
         return super()._of_object(value)
 
     def _of_function(self, function: FunctionType) -> Any:

@@ -45,6 +45,11 @@ def waiting_task(home: Path, has_failed: Callable[[], bool]) -> list[int]:
     return [int(path.name[2:]) for path in home.glob("started/2-*")]
 
 
+def saved_tasks(home: Path) -> int:
+    """Count the finished tasks in the journals of the checkpoint."""
+    return sum(path.read_text().count('"MapDone"') for path in home.glob("checkpoint/**/*.jsonl"))
+
+
 def processes_of(home: Path) -> list[int]:
     """Return the pids of the daemons of the job's cluster."""
     found = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True).stdout
@@ -141,15 +146,17 @@ def small() -> Iterator[SmallRay]:
 
 @pytest.mark.extended
 @pytest.mark.timeout(900)
-def test_submitted_job_fits_two_cpus_and_ends_when_stopped(small: SmallRay, home: Path) -> None:
+def test_submitted_job_fits_two_cpus_ends_when_stopped_and_resumes(small: SmallRay, home: Path) -> None:
     assert "Ray's temporary copy" in small.submit(home, output="relative", status=1)
     (home / "exited").unlink()
-    small.submit(home, "--submission-id", "stopped", "--no-wait")
+    small.submit(home, "--submission-id", "stopped", "--no-wait", checkpoint=str(home / "checkpoint"))
     pids = waiting_task(home, (home / "exited").exists) + processes_of(home)
+    wait_until(lambda: saved_tasks(home) >= 2, what="the checkpoint of the other map tasks")
     small.job("stop", "stopped")
     wait_until_clean(home, pids)
     (home / "go").touch()
-    small.submit(home)
+    small.submit(home, checkpoint=str(home / "checkpoint"), resume=True)
+    assert sorted(path.name[0] for path in home.glob("started/*")) == ["0", "1", "2", "2"]
     assert sorted(open_output(home / "out")) == EXPECTED
     assert len(list((home / "out").glob("part-*"))) == 2, "one reduce task for each CPU"
 

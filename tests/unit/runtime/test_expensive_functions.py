@@ -6,12 +6,16 @@ import threading
 import time
 from collections import Counter
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
+import jobrunner as jr
 from jobrunner import Count, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, whole_split
+from jobrunner.api.resume import JobCodeFingerprints
+from jobrunner.api.shipping.pickling import pack_job, snapshot_of
 from jobrunner.functions.user_function import BadResult
 from jobrunner.runtime.async_calls import ITEMS_MAX, WINDOW_FACTOR
 from jobrunner.runtime.user_code import original_error
@@ -207,6 +211,15 @@ def test_invalid_limits_are_refused(arguments: dict[str, Any], word: str) -> Non
         Job(**arguments)
 
 
+@pytest.mark.parametrize(
+    "make", [partial(Job, map=yields), lambda **limits: jr.read_text("in").flat_map(yields, **limits).to_job()]
+)
+def test_new_limits_keep_finished_work(make: Any) -> None:
+    jobs = make(), make(concurrency=2, rate_limit=5)
+    before, after = (JobCodeFingerprints(job, snapshot_of(job), pack_job(job)).stages for job in jobs)
+    assert before == after and not any(one.doubts for one in after.values())
+
+
 # --- setup_slot ------------------------------------------------------------------------------------------------------
 
 
@@ -288,3 +301,42 @@ def test_setup_slot_that_yields_is_refused() -> None:
 
     with pytest.raises(BadResult, match="cannot yield"):
         run_inline(Job(map=Emits), [1])
+
+
+# --- on files --------------------------------------------------------------------------------------------------------
+
+
+def test_rows_and_named_rows_of_async_calls_keep_input_order(tmp_path: Path) -> None:
+    async def logs(number: int) -> Any:
+        row = {"number": number}
+        await pause(number)
+        jr.named_output("log").write(row)
+        row["number"] *= 2
+        yield row
+
+    job = Job(map=logs, output_format="jsonl", outputs={"log": jr.JsonLines()})
+    job.run(items=NUMBERS, output=tmp_path / "out", inline=True)
+    assert [row["number"] for row in jr.open_output(tmp_path / "out", name="log")] == NUMBERS
+    assert [row["number"] for row in jr.open_output(tmp_path / "out")] == [2 * number for number in NUMBERS]
+
+
+@pytest.mark.parametrize("failing", range(4))
+def test_error_in_a_pipeline_names_the_input_record(tmp_path: Path, failing: int) -> None:
+    """The async functions have read all of both files by the time of the failure."""
+
+    def check(number: int, place: int) -> int:
+        return 1 // (number - 2) * 0 + number if place == failing else number
+
+    async def check_later(number: int, place: int) -> int:
+        await pause(number)
+        return check(number, place)
+
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/a").write_text("1\n2\n3\n")
+    (tmp_path / "in/b").write_text("4\n5\n")
+    numbers = jr.read_text(tmp_path / "in").map(int)
+    for place, function in enumerate((check_later, check, check_later, check)):
+        numbers = numbers.map(partial(function, place=place))
+    with pytest.raises(jr.TaskError) as caught:
+        numbers.count(inline=True, slots=1, mappers=1)
+    assert f"{tmp_path}/in/a at byte 2" in "".join([str(caught.value), *getattr(caught.value, "__notes__", ())])
