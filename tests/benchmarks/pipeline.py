@@ -137,7 +137,7 @@ def run_ray(data: Path, output: Path) -> None:
     import ray
     from ray.data.aggregate import Count, Mean, Sum
 
-    ray.init(num_cpus=_CPUS, include_dashboard=False)
+    ray.init(address="local", num_cpus=_CPUS, include_dashboard=False)
     countries = read_countries(data / "customers.csv")
 
     def joined(order: Row) -> list[Row]:
