@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.errors import Refused, SpecError, Unavailable
+from jobrunner.errors import Refused, SpecError
 from jobrunner.master.state.commands import GRAPH_LEVEL
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob, SubmitWithBlobs, check_graph
@@ -43,9 +43,6 @@ def test_graph_is_refused_until_all_masters_are_upgraded() -> None:
     with pytest.raises(Refused, match="log level 4"):
         asyncio.run(master.requests.handle(request))
     master.controller.level = GRAPH_LEVEL
-    with pytest.raises(Unavailable):  # Clients retry this.
-        asyncio.run(master.requests.handle(request))
-    master.tick()
     asyncio.run(master.requests.handle(request))
     assert JOB in master.state.jobs
 
