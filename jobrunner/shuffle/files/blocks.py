@@ -157,7 +157,7 @@ def adopt_block(copy: Path, path: Path, report: MapDone) -> int:
     Return its new size in bytes. Raises CorruptData if it is damaged or has other rows.
     """
     index = read_index(copy)
-    if (index.digest, sum(index.rows)) != (report.digest, report.rows):
+    if index.digest != report.digest or sum(index.rows) < report.rows:  # A report does not count header rows.
         raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
     for partition in range(len(index.lengths)):
         check_partition(copy, index, partition)

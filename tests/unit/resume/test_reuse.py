@@ -362,6 +362,38 @@ def test_parts_of_a_table_are_reused(project: Project) -> None:
     assert sorted(row["number"] for row in outcome.records) == [0, 1, 2, 3, 10, 11, 12, 20, 21, 22]
 
 
+DATASET = """
+import jobrunner as jr
+
+
+def parse(line):
+    key, number = line.split()
+    return {"key": key, "number": int(number)}
+
+
+def describe(key, rows):
+    return {"key": key, "most": mx(row["number"] for row in rows)}
+
+
+rows = jr.read_text("in").map(parse)
+most = rows.groupby("key").map_groups(describe)
+job = rows.join(most, on="key", broadcast=False).sort("number").to_job("jsonl")
+"""
+
+
+def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project) -> None:
+    def kept(outcome: Outcome) -> list[bool]:
+        return [outcome.reused[stage.name] == stage.tasks for stage in outcome.plan.stages]
+
+    project.write("flow.py", DATASET)
+    assert isinstance(project.run().error, NameError)
+    project.edit("mx(", "max(")
+    assert kept(project.resume())[:3] == [True, True, False]
+    assert all(kept(project.resume()))
+    project.edit("int(number)", "-int(number)")
+    assert not any(project.resume().reused.values())
+
+
 MODEL = """
 import jobrunner as jr
 
