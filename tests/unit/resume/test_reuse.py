@@ -142,7 +142,9 @@ def test_environment_variable_and_package_version_are_compared(
     assert "map package tokenizer changed" in rejections(project.resume())
 
 
-def test_random_numbers_are_reused_unless_the_seed_changes(project: Project) -> None:
+def test_random_numbers_are_reused_unless_the_seed_changes(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Under pytest-xdist, __main__ has no source file, like a notebook, and so might have set a seed.
+    monkeypatch.setattr("__main__.__file__", os.devnull, raising=False)
     fail_in_reduce(project, "int(number)", "random.random()")
     assert project.run(resume=True).reused == ALL_MAPS
     fail_in_reduce(project, "int(number)", "random.random()", "\njob =", "\n_ = random.seed(1)\njob =")
