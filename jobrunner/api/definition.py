@@ -393,7 +393,7 @@ def reduce_node(name: str, step: Step, number: int, parents: tuple[str, ...]) ->
     from jobrunner.spec.job import StageNode
 
     return StageNode(
-        name, number, True, parents, sort_values=step.sort_values,
+        name, number, True, parents, sort_values=step.sort_values, has_partitioner=step.partition is not None,
         has_builtin_reducer=isinstance(step.reduce, BuiltinReducer), label=label_of(step.reduce),
     )  # fmt: skip
 

@@ -201,7 +201,8 @@ class JobCodeFingerprints:
                 if node.output:  # Other stages leave their named outputs to a side stage.
                     roles |= named | {f"format of output {node.output}": formats.get(node.output)}
                 self.stages[node.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
-        self._side_stage = self.fingerprinter.of(named, functions)
+        written = {f"format of output {node.output}": formats.get(node.output) for node in nodes if node.output}
+        self._side_stage = self.fingerprinter.of(named | written, functions)
         self._classes = self.fingerprinter.class_names()
 
     def added_to(self, plan: JobPlan, history: "History | None") -> JobPlan:
@@ -272,7 +273,7 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         parts["an option of the input format"] = digest(describe_format(given.format))
         parts |= {f"input.{name}": digest(value) for name, value in asdict(given).items() if name not in _INPUT_IGNORED}
     for name, output in (plan.outputs or {MAIN_OUTPUT: plan.output}).items():
-        if stage.final and name in (stage.output, *plan.named_outputs):
+        if stage.has_results and name in (stage.output, *plan.named_outputs):
             format = describe_format(output.format)
             parts[f"an option of output {name}"] = digest(
                 format, output.extension, output.is_printed, bool(plan.outputs)

@@ -176,7 +176,7 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
 
     decoded, stage = plan_of(prepared.plan_file, attempt)
     if final and not stage.final:
-        raise SpecError(f"--output: {attempt} writes no part of the output, only input of reduce tasks")
+        raise SpecError(f"--output: {attempt} writes no part of the output, only input of later tasks")
     try:
         return prepared.run(attempt, decoded, stage)
     except KeyboardInterrupt:

@@ -118,6 +118,10 @@ class RowTexts(Protocol):
         """Return the original types of all fields so far, as JSON."""
         ...
 
+    def add_types(self, encoded: str) -> None:
+        """Include the `encoded_types` of another converter."""
+        ...
+
 
 class StoredPart(msgspec.Struct, frozen=True):
     """A part of a committed output. Both ways of reading it raise CorruptData if it does not match the manifest."""

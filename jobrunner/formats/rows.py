@@ -6,24 +6,29 @@ A part's schema must be known before its first byte, and the last row may still 
 until the function has finished. Parts are then written one after another, so each partition gets one file from an
 attempt, and neither memory nor the number of open files depends on the number of partitions.
 
+After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task passes them on
+as parcels (`RowBuffer.regrouped`), and the buffer of another task collects and writes those of a partition.
+
 The schema starts as that of the parts sealed so far. Once all parts are sealed, the masters rerun the tasks whose
 schema is narrower than the job's (`jobrunner.master.apply.transitions`).
 """
 
 import json
 from array import array
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from jobrunner.arrow import NoPythonValue, number_column, numbers_of, python_values
+from jobrunner.checksum import crc32
 from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.outputs import BadOutput, OutputFormat
-from jobrunner.formats.spool import Spool, Workspace
+from jobrunner.formats.spool import Spool, Workspace, decode_table, encode_table
 from jobrunner.formats.values import rows as row_values
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair
 from jobrunner.formats.values.types import NoColumn
@@ -33,6 +38,10 @@ from jobrunner.storage.partition_columns import PARTITION_TYPES, partition_direc
 _CHUNK_ROWS_MIN, _CHUNK_ROWS_MAX = 16, 4_096
 _CHUNK_BYTES = 1 << 21
 _ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
+_PARCEL_BYTES = 1 << 20
+_GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
+
+Parcel = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
 
 
 @contextmanager
@@ -76,6 +85,8 @@ class RowBuffer:
         self._held_bytes = 0
         self._spool, self._progress = Spool(workspace), workspace.progress
         self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
+        self._counts = Counter[str]()  # The number of rows, by partition directory.
+        self._bytes = 0  # Of all rows.
 
     def add_all(self, rows: Iterable[Any]) -> None:
         """Add rows as user code yields them."""
@@ -121,6 +132,16 @@ class RowBuffer:
                     for start in range(0, len(batch), _CHUNK_ROWS_MAX):
                         self.add_rows(rows_of(batch.slice(start, _CHUNK_ROWS_MAX)))
 
+    def add_parcel(self, parcel: Parcel) -> None:
+        """Add rows from the `regrouped` of another buffer with the same format."""
+        types, data = parcel
+        self._unseen.clear()
+        with as_bad_output():
+            if self._texts is not None:
+                self._texts.add_types(types)
+            for batch in decode_table(data).to_batches():
+                self._hold(pa.concat_arrays([batch.to_struct_array()]))  # A copy, whose size counts `data` only once.
+
     def _hold(self, column: Any) -> int:
         """Hold a struct array, and return its size in bytes."""
         if self._last_type is None or column.type != self._last_type:
@@ -131,6 +152,7 @@ class RowBuffer:
             self._check_partition_types()
         size: int = column.get_total_buffer_size()
         self.records += len(column)
+        self._bytes += size
         self._held += [column] if len(column) else []
         self._held_bytes += size + _ARRAY_BYTES * column.type.num_fields
         if self._held_bytes >= self._bytes_max:
@@ -168,24 +190,50 @@ class RowBuffer:
 
         An output without partitions has one part even if it has no rows.
         """
-        schema = self.file_schema()
+        last, schema = self._finish(), self.file_schema()
+        for directory in sorted(self._counts) if self._directory_names else [""]:
+            yield directory, self._batches(self._pieces(directory, last), schema, self._bytes_max // 2)
+
+    def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[Parcel]]:
+        """Instead of `parts`, yield the parcels for each of `tasks` writers. This is buffer `task` of as many.
+
+        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming that those have equal
+        shares. The writers follow from the directory's name, so the buffers agree on them.
+        """
+        last, schema = self._finish(), pa.schema(list(self._struct_type()))
+        directories: list[list[str]] = [[] for _ in range(tasks)]
+        for directory, count in sorted(self._counts.items()):
+            writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
+            first = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32) * tasks >> 32
+            directories[(first + task % writers) % tasks].append(directory)
+        for some in directories:
+            pieces = chain.from_iterable(self._pieces(directory, last) for directory in some)
+            yield self._parcels(self._batches(pieces, schema, _PARCEL_BYTES))
+
+    def _parcels(self, batches: Iterator[Any]) -> Iterator[Parcel]:
+        types = self.types
+        for batch in batches:
+            rows = max(1, 2 * _PARCEL_BYTES * len(batch) // pa.ipc.get_record_batch_size(batch))
+            for start in range(0, len(batch), rows):
+                yield types, encode_table(batch.slice(start, rows)).to_pybytes()
+
+    def _finish(self) -> dict[str, Any]:
+        """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
         if self.records and self._unseen:
             raise BadOutput(
                 f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
             )
-        if self.records and not len(schema):
+        if self.records and not len(self.file_schema()):
             raise BadOutput(f"the rows have no fields{' besides partition_by' if self._partition_by else ''}")
         with as_bad_output():
-            last = dict(self._take_held())
-        whole = self._struct_type()
-        for directory in sorted({*last, *self._spooled}) if self._directory_names else [""]:
-            yield directory, self._batches(self._pieces(directory, whole, last), schema)
+            return dict(self._take_held())
 
     def _struct_type(self) -> Any:
         return row_values.arrow_type(self._types) if self._target is None else self._target
 
-    def _pieces(self, directory: str, whole: Any, last: dict[str, Any]) -> Iterator[Any]:
+    def _pieces(self, directory: str, last: dict[str, Any]) -> Iterator[Any]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
+        whole = self._struct_type() if directory in self._spooled else None
         for position in self._spooled.pop(directory, ()):
             for batch in self._spool.read(position).to_batches():
                 with as_bad_output():
@@ -194,8 +242,8 @@ class RowBuffer:
         if directory in last:
             yield last.pop(directory)
 
-    def _batches(self, pieces: Iterator[Any], schema: Any) -> Iterator[Any]:
-        """Join small batches, since each becomes a row group, and drop the partition columns."""
+    def _batches(self, pieces: Iterator[Any], schema: Any, bytes_min: int) -> Iterator[Any]:
+        """Join small batches, since each becomes a row group or a parcel, and keep the columns of `schema`."""
 
         def joined(batches: list[Any]) -> Any:
             columns = [[batch.column(name) for batch in batches] for name in schema.names]
@@ -206,8 +254,8 @@ class RowBuffer:
         for piece in pieces:
             self._progress()
             held.append(piece)
-            size += piece.get_total_buffer_size() + _ARRAY_BYTES * piece.num_columns
-            if size >= self._bytes_max // 2:
+            size += pa.ipc.get_record_batch_size(piece) + _ARRAY_BYTES * piece.num_columns
+            if size >= bytes_min:
                 yield joined(held)
                 held, size = [], 0
         if held:
@@ -223,6 +271,7 @@ class RowBuffer:
         )
         del held
         if not self._directory_names:
+            self._counts[""] += len(batch)
             yield "", batch
             return
         names = batch.schema.names
@@ -239,6 +288,7 @@ class RowBuffer:
                 )
             except ValueError as error:
                 raise BadOutput(f"partition_by: {error}") from None
+            self._counts[directory] += end - start
             yield directory, batch.slice(start, end - start)
 
 

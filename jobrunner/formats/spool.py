@@ -21,6 +21,18 @@ class Workspace(msgspec.Struct, frozen=True):
 _LENGTH = struct.Struct("<Q")
 
 
+def encode_table(table: Any, compression: str | None = None) -> Any:
+    """Return a table or record batch as a pa.Buffer with an IPC stream."""
+    sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
+    with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
+        writer.write(table)
+    return sink.getvalue()
+
+
+def decode_table(data: bytes) -> Any:
+    return pa.ipc.open_stream(data, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+
+
 class Spool:
     """Tables in a file without a name, which is created on first use and disappears with this object."""
 
@@ -35,10 +47,7 @@ class Spool:
             import tempfile
 
             self._file = tempfile.TemporaryFile(dir=self._workspace.directory())  # noqa: SIM115
-        sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
-        with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
-            writer.write(table)
-        data, position = sink.getvalue(), self._file.seek(self._end)
+        data, position = encode_table(table, "lz4"), self._file.seek(self._end)
         self._end += self._file.write(_LENGTH.pack(len(data))) + self._file.write(data)
         return position
 
@@ -47,8 +56,7 @@ class Spool:
         assert self._file is not None
         self._file.seek(position)
         (size,) = _LENGTH.unpack(self._file.read(_LENGTH.size))
-        options = pa.ipc.IpcReadOptions(use_threads=False)
-        return pa.ipc.open_stream(self._file.read(size), options=options).read_all()
+        return decode_table(self._file.read(size))
 
     def __del__(self) -> None:
         if self._file is not None:

@@ -155,7 +155,12 @@ class NotingTexts:
         self._types: dict[str, ColumnType] = {}
 
     def _note(self, columns: dict[str, list[Any]]) -> None:
-        kinds = {name: value_types.noted_type(values) for name, values in columns.items()}
+        self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
+
+    def add_types(self, encoded: str) -> None:
+        self._merge(json.loads(encoded))
+
+    def _merge(self, kinds: dict[str, ColumnType]) -> None:
         self._types = merge_text_types(self._types, kinds)
         row_values.check_widths(self._types)
 

@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -351,15 +351,18 @@ def build_plan(
     if spec.reducers > tasks_max:
         raise SpecError(f"reducers: found {spec.reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
     sources = input_plans(spec, settings)
-    stages = _stage_plans(spec, build_stages(spec, split_counts), settings, hash_version, cuts)
+    regrouped = _regrouped_stages(spec) if settings.output.regroup_bytes else set()
+    stages = _stage_plans(spec, build_stages(spec, split_counts, regrouped), settings, hash_version, cuts)
+    has_side_partitions = bool(spec.named_outputs or (regrouped and sources[0].keeps_bad_records))
     if sources[0].keeps_bad_records:
         if sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
             raise SpecError(
                 "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
             )
-        if spec.has_reduce and not spec.named_outputs:  # Otherwise the side stage writes them.
+        if spec.has_reduce and not has_side_partitions:  # Otherwise the side stage writes them.
             stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1)
-    if spec.named_outputs:
+    stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
+    if has_side_partitions:
         stages = _with_side_stages(spec, stages)
     formats = {one.output: output_format(one.output_format or spec.output_format) for one in spec.stages if one.output}
     formats |= spec.named_outputs
@@ -415,11 +418,27 @@ def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
     return [InputPlan(input_format(source.format), spec.on_error, **asdict(settings.input)) for source in spec.sources]
 
 
-def build_stages(spec: JobSpec, split_counts: Mapping[str, int]) -> list[StageSpec]:
+def _regrouped_stages(spec: JobSpec) -> set[str]:
+    """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
+
+    Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen the part of each row.
+    """
+    hashed = set[str]()
+    for node in spec.stages:
+        if node.is_reduce:
+            is_hashed = not node.has_partitioner and (node.tasks or spec.reducers) > 1
+        else:
+            is_hashed = not hashed.isdisjoint(node.parents)
+        hashed.update([node.name] if is_hashed else ())
+    last = (node for node in spec.stages if node.output and node.name in hashed)
+    return {node.name for node in last if output_format(node.output_format or spec.output_format).partitioning()}
+
+
+def build_stages(spec: JobSpec, split_counts: Mapping[str, int], regrouped: Collection[str] = ()) -> list[StageSpec]:
     """Return the stage graph with its task counts. Raise SpecError if it is invalid.
 
     `split_counts` has the number of splits of each stage without parents. A linear job gets the encoding that masters
-    of every log level understand.
+    of every log level understand. The `regrouped` stages are not final, and need `_with_write_stages`.
     """
     stages: dict[str, StageSpec] = {}
     splits = 0
@@ -439,6 +458,8 @@ def build_stages(spec: JobSpec, split_counts: Mapping[str, int]) -> list[StageSp
         splits += 0 if node.parents else tasks
     graph = list(stages.values())
     check_graph(graph)
+    if regrouped:
+        return [msgspec.structs.replace(one, final=one.final and one.name not in regrouped) for one in graph]
     has_side_stages = bool(spec.named_outputs) and len(graph) > 1
     if has_side_stages or any(one.parents != (before.name,) or one.broadcasts for before, one in pairwise(spec.stages)):
         return graph
@@ -474,28 +495,40 @@ def _stage_plans(
     return plans
 
 
+def _with_write_stages(stages: list[StagePlan], regrouped: Container[str], regroup_bytes: int) -> list[StagePlan]:
+    """Append a final stage for each regrouped stage, to write its rows."""
+    result = list(stages)
+    for position, stage in enumerate(stages):
+        if stage.name in regrouped:
+            result[position] = msgspec.structs.replace(stage, regroup_bytes=regroup_bytes)
+            result.append(_side_stage(result, position, "write", stage.tasks, stage.output))
+    return result
+
+
 def _with_side_stages(spec: JobSpec, stages: list[StagePlan]) -> list[StagePlan]:
     """Append a final stage for each stage that writes block files, to write the rows of its named outputs.
 
     Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
     """
-    result, sides = list(stages), list[StagePlan]()
-    partitions = sum(stage.tasks for stage in stages if stage.final)
-    for position, (node, stage) in enumerate(zip(spec.stages, stages, strict=True)):
-        if stage.final or node.has_builtin_reducer:
+    result = list(stages)
+    for position, (node, stage) in enumerate(zip(spec.stages, stages, strict=False)):
+        if stage.has_results or node.has_builtin_reducer:
             continue
         tasks = 1 if node.is_reduce else stage.shuffle.reducers  # All consumers must expect the same partitioning.
         result[position] = msgspec.structs.replace(stage, side_partitions=tasks)
-        name = f"{stage.name}.named" if len(stage.name) <= _NAME_CHARS_MAX else f"{position}.named"
-        sides.append(
-            StagePlan(
-                StageName(name), TaskKind.REDUCE, tasks, final=True, edges=(Edge(stage.name, EdgeKind.SHUFFLE),),
-                output=next(iter(spec.named_outputs)), step=stage.step, first_partition=partitions, is_side=True,
-                shuffle=msgspec.structs.replace(stage.shuffle, reducers=tasks, sort_values=False, cuts=None),
-            )
-        )  # fmt: skip
-        partitions += tasks
-    return [*result, *sides]
+        result.append(_side_stage(result, position, "named", tasks, next(iter(spec.named_outputs), MAIN_OUTPUT)))
+    return result
+
+
+def _side_stage(stages: Sequence[StagePlan], position: int, suffix: str, tasks: int, output: str) -> StagePlan:
+    """Return a stage to follow all `stages`, which writes the rows that the one at `position` has stored."""
+    parent = stages[position]
+    name = f"{parent.name if len(parent.name) <= _NAME_CHARS_MAX else position}.{suffix}"
+    return StagePlan(
+        StageName(name), TaskKind.REDUCE, tasks, final=True, edges=(Edge(parent.name, EdgeKind.SHUFFLE),),
+        output=output, step=parent.step, first_partition=sum(one.tasks for one in stages if one.final), is_side=True,
+        shuffle=msgspec.structs.replace(parent.shuffle, reducers=tasks, sort_values=False, cuts=None),
+    )  # fmt: skip
 
 
 def plan_shuffle(

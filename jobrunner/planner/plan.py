@@ -128,7 +128,14 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
-    is_side: bool = False
+    is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
+    # If nonzero, the stage stores the rows of all outputs for a side stage, by partition directory. See the setting.
+    regroup_bytes: int = 0
+
+    @property
+    def has_results(self) -> bool:
+        """True if the stage's function yields the records of an output, whether or not the stage writes the files."""
+        return self.final or self.regroup_bytes > 0
 
     @property
     def one_to_one(self) -> list[StageName]:
@@ -247,9 +254,10 @@ class JobPlan(CommitPlan, frozen=True):
 
     def part_number(self, attempt: AttemptId, output: str) -> int:
         """Return the number in the names of the parts that an attempt writes to an output."""
-        if output in self.named_outputs:  # Tasks of all final stages write those.
+        stage = self.stage(attempt.stage)
+        if stage.is_side or output in self.named_outputs:  # Tasks of all final stages write those.
             return self.output_partition(attempt)
-        return self.stage(attempt.stage).first_part + attempt.partition
+        return stage.first_part + attempt.partition
 
 
 _decoder = msgspec.msgpack.Decoder(JobPlan)

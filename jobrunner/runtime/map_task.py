@@ -30,7 +30,7 @@ from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
-from jobrunner.runtime.outputs import FinalOutputs, SidePartitions
+from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
 from jobrunner.runtime.repartition import ForwardRows, sampled_cuts
 from jobrunner.runtime.user_code import (
     ProgressMeter,
@@ -75,7 +75,7 @@ def run_map(
         records, input_digest = _open_input(run, plan, stage, task, on_fetched, storage)
         with running(task):
             mapper = MapRunner(records, prepare_map(code), task)
-            if stage.final:
+            if stage.has_results:
                 return _map_to_output(run, plan, mapper, input_digest, storage)
             return _map_to_blocks(run, plan, stage.shuffle, code, mapper, input_digest)
     finally:
@@ -134,15 +134,12 @@ def _map_to_blocks(
 
 def _map_to_output(
     run: ipc.ExecuteAttempt, plan: JobPlan, mapper: "MapRunner", input_digest: int, storage: TaskStorage
-) -> OutputDone:
-    attempt, token = run.start.attempt, run.start.token
-    with storage.open_attempt(plan, run.start) as staged:
-        outputs = FinalOutputs(plan, run.start, mapper.task, storage, staged)
+) -> OutputDone | MapDone:
+    with open_outputs(plan, run, mapper.task, storage) as outputs:
         mapper.write_output(outputs)
         for _, line in mapper.bad.lines():
-            outputs.write_bad_record(line, part=attempt.partition)
-        files = outputs.seal()
-    return OutputDone(attempt, token, files, input_digest, mapper.all_counters())
+            outputs.write_bad_record(line, part=run.start.attempt.partition)
+        return outputs.finish(input_digest, mapper.all_counters)
 
 
 class MapRunner:

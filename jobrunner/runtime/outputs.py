@@ -2,10 +2,11 @@
 
     final stage      results ──► PartWriter or RowBuffer ──► staged parts
                      named_output() ──► RowBuffer ─────────► staged parts
+    regrouped stage  all rows ──► RowBuffer ──► parcels in the block file ─► side stage ──► RowBuffer ──► staged parts
     other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
 
-Either way, the rows of a named output are stored together with the attempt's other results, so they count exactly when
-those do. Bad records take the same two paths.
+In each case, the rows of a named output are stored together with the attempt's other results, so they count exactly
+when those do. Bad records take the paths of final and of other stages.
 """
 
 import threading
@@ -13,7 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import chain
+from itertools import chain, count
+from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 import pyarrow as pa
@@ -31,14 +33,17 @@ from jobrunner.formats.values.rows import capture_rows, capture_table
 from jobrunner.functions.context import Task
 from jobrunner.functions.keys import encode_keys
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import Start
+from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.protocol.worker import MapDone, OutputDone, Start
+from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import TaskStorage
 from jobrunner.runtime.user_code import name_function_in_errors
+from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.runs import RowsRun
 from jobrunner.shuffle.kernels.columns import make_rows, value_column
 from jobrunner.shuffle.kernels.sorting import sort_order
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
+from jobrunner.shuffle.map_side.writer import write_partitions
 from jobrunner.shuffle.timing import phase, stopwatch
 from jobrunner.spec.column_types import NO_PAIRS, is_row_schema
 
@@ -47,7 +52,7 @@ _SYNCS_MAX = 8  # Finished parts that are synced in the background while the nex
 _NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
 _NAMED_KEY = ""  # In a side partition. It sorts before the keys of bad records, which are their positions.
 
-Chunk = Any  # A list of captured rows, or an Arrow table.
+Chunk = Any  # A list of captured rows, an Arrow table, or a Parcel.
 
 
 class NamedRows:
@@ -121,7 +126,7 @@ class NamedRows:
 
 
 def _naming(name: str) -> Any:
-    return name_function_in_errors(f"named output {name!r}", BadOutput)
+    return name_function_in_errors("the output" if name == MAIN_OUTPUT else f"named output {name!r}", BadOutput)
 
 
 class SidePartitions:
@@ -155,13 +160,17 @@ class SidePartitions:
 
 
 class FinalOutputs:
-    """The files of an attempt of a final stage. Write its results once, and then call `seal`.
+    """The outputs of an attempt, from `open_outputs`. Write its results once, and then call `finish`.
 
     Methods raise BadOutput, OSError, and any error of the code that produces the results.
     """
 
-    def __init__(self, plan: JobPlan, start: Start, task: Task, storage: TaskStorage, files: AttemptFiles) -> None:
-        self._plan, self._start, self._task, self._storage, self._files = plan, start, task, storage, files
+    def __init__(
+        self, plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage, files: AttemptFiles
+    ) -> None:
+        self._plan, self._task, self._storage, self._files = plan, task, storage, files
+        self._start = start = run.start
+        self._blocks = Path(run.directory, "blocks")
         self._stage = plan.stage(start.attempt.stage)
         self._output = plan.output_of(start.attempt)
         self._buffers: dict[str, RowBuffer] = {}
@@ -246,17 +255,20 @@ class FinalOutputs:
     def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
         buffer = self._buffer(self._stage.output, self._start.schema)
         fill(buffer)
-        self._write_parts(self._stage.output, buffer)
+        self._store_result(buffer)
         return buffer.records
+
+    def _store_result(self, buffer: RowBuffer) -> None:
+        self._write_parts(self._stage.output, buffer)
 
     # --- named outputs and bad records ---
 
     def write_side_partition(self, pairs: Iterable[tuple[str, Any]]) -> None:
-        """Write what `SidePartitions` of the previous stage have stored."""
+        """Write what `SidePartitions` or `_RegroupedOutputs` of the previous stage have stored."""
         for key, value in pairs:
             if key == _NAMED_KEY:
                 with _naming(value[0]):
-                    self._add_named(*value)
+                    self._add_named(*value[:2])
             else:
                 self.write_bad_record(value, part=0)
             self._task.progress()
@@ -272,11 +284,13 @@ class FinalOutputs:
             self._buffers[name] = self._buffer(name, schema)
         if isinstance(chunk, list):
             self._buffers[name].add_rows(chunk)
+        elif isinstance(chunk, tuple):
+            self._buffers[name].add_parcel(chunk)
         else:
             self._buffers[name].add_table(chunk)
 
-    def seal(self) -> list[OutputFile]:
-        """Write the named outputs, make all files durable, and return them for the attempt's report."""
+    def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> OutputDone | MapDone:
+        """Write the named outputs, make all files durable, and return the attempt's report."""
         self._named.flush()
         for name, buffer in self._buffers.items():
             if buffer.records:
@@ -286,7 +300,7 @@ class FinalOutputs:
         with phase("sync"):
             files = self._files.seal()
         stopwatch.moved("sync", sum(file.bytes for file in files))
-        return files
+        return OutputDone(self._start.attempt, self._start.token, files, input_digest, counters())
 
     # --- part files ---
 
@@ -323,6 +337,41 @@ class FinalOutputs:
                     syncs.append(pool.submit(file.finish))
             for sync in syncs:
                 sync.result()
+
+
+class _RegroupedOutputs(FinalOutputs):
+    """The outputs of a stage that stages no files, and stores its rows for the tasks of a side stage instead."""
+
+    def _store_result(self, buffer: RowBuffer) -> None:
+        self._buffers[self._stage.output] = buffer
+
+    def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> MapDone:
+        self._named.flush()
+        attempt, token, stage, numbers = self._start.attempt, self._start.token, self._stage, count()
+        regrouped = {
+            name: buffer.regrouped(attempt.partition, stage.tasks, stage.regroup_bytes)
+            for name, buffer in self._buffers.items()
+        }
+
+        def next_partition() -> Iterator[Any]:
+            for name, writers in regrouped.items():
+                with _naming(name):
+                    for parcel in next(writers):  # The number makes the digest depend on the order.
+                        yield make_rows(encode_keys([_NAMED_KEY]), value_column([(name, parcel, next(numbers))]))
+
+        path, partitions = block_path(self._blocks, attempt, token), (next_partition() for _ in range(stage.tasks))
+        summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, counters)
+        return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, counters(), input_digest)
+
+
+@contextmanager
+def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage) -> Iterator[FinalOutputs]:
+    """Open the outputs of an attempt whose stage `has_results`. Its files are discarded unless it finishes."""
+    if plan.stage(run.start.attempt.stage).regroup_bytes:
+        yield _RegroupedOutputs(plan, run, task, storage, cast(AttemptFiles, None))
+        return
+    with storage.open_attempt(plan, run.start) as files:
+        yield FinalOutputs(plan, run, task, storage, files)
 
 
 def _workspace(task: Task) -> Workspace:

@@ -27,7 +27,7 @@ from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
-from jobrunner.runtime.outputs import FinalOutputs, SidePartitions
+from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
 from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
@@ -55,18 +55,17 @@ def _reads_side_partition(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
 
 def _write_side_partition(
     run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
-) -> OutputDone:
-    """Write named outputs and bad records from the previous stage. Raises BadOutput, LostOutput, OSError."""
-    attempt, stage = run.start.attempt, plan.stage(run.start.attempt.stage)
-    fetched = fetch_input(run, stage.shuffle, task, first_partition=stage.tasks if stage.is_side else 0)
+) -> OutputDone | MapDone:
+    """Write rows and bad records from the previous stage. Raises BadOutput, LostOutput, OSError."""
+    stage = plan.stage(run.start.attempt.stage)
+    first_partition = plan.stage(stage.inputs[0].source).side_partitions if stage.is_side else 0
+    fetched = fetch_input(run, stage.shuffle, task, first_partition=first_partition)
     on_fetched()
     stopwatch.switch("reduce")
-    with storage.open_attempt(plan, run.start) as staged:
-        outputs = FinalOutputs(plan, run.start, task, storage, staged)
+    with open_outputs(plan, run, task, storage) as outputs:
         for rows in merge_all(_watched(fetched.runs, task), stage.shuffle, Path(run.scratch), None):
             outputs.write_side_partition(pairs_of(rows))
-        files = outputs.seal()
-    return OutputDone(attempt, run.start.token, files, fetched.input_digest, stopwatch.counters("reduce"))
+        return outputs.finish(fetched.input_digest, lambda: stopwatch.counters("reduce"))
 
 
 def run_reduce(
@@ -94,7 +93,7 @@ def run_reduce(
         stopwatch.switch("reduce")
         on_fetched()
         with running(task):
-            if plan.stage(run.start.attempt.stage).final:
+            if plan.stage(run.start.attempt.stage).has_results:
                 return _reduce_to_output(run, plan, code, task, fetched, storage)
             return _reduce_to_block(run, plan, code, task, fetched, scratch)
     finally:
@@ -164,11 +163,10 @@ class _RowCounter:
 
 def _reduce_to_output(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
-) -> OutputDone:
-    attempt, token, limits, scratch = run.start.attempt, run.start.token, _limits(plan, run), Path(run.scratch)
+) -> OutputDone | MapDone:
+    limits, scratch = _limits(plan, run), Path(run.scratch)
     runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
-    with storage.open_attempt(plan, run.start) as staged:
-        outputs = FinalOutputs(plan, run.start, task, storage, staged)
+    with open_outputs(plan, run, task, storage) as outputs:
         with (
             name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
             _name_key_in_errors(groups),
@@ -180,9 +178,7 @@ def _reduce_to_output(
             else:
                 results = reduce_partition(runs, code.reduce, limits, scratch, groups)
                 records = outputs.write(ProgressMeter(task.progress).watch(results))
-        files = outputs.seal()
-    counters = _counters(task, records) | stopwatch.counters("reduce")
-    return OutputDone(attempt, token, files, fetched.input_digest, counters)
+        return outputs.finish(fetched.input_digest, lambda: _counters(task, records) | stopwatch.counters("reduce"))
 
 
 def _reduce_to_block(

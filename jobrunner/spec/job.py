@@ -45,6 +45,7 @@ class StageNode(msgspec.Struct, frozen=True):
     tasks: int = 0  # Of a reduce stage. 0 means the job's number of reducers.
     sort_values: bool = False
     has_builtin_reducer: bool = False  # Its partial results can be folded, so skewed partitions can be split.
+    has_partitioner: bool = False  # Of a reduce stage: a function or TotalOrder() assigns the keys to its tasks.
     output: str = ""  # The output that it writes, or "" if other stages read it.
     output_format: PlannedFormat = None  # None means the job's output format.
     label: str = ""  # The user's functions that it runs, for display.

@@ -274,6 +274,15 @@ class OutputSection(Section, frozen=True):
         Literal["none", "gzip", "zstd"],
         about("compression of line-based output (text, csv, jsonl); adds the suffix .gz or .zst"),
     ] = "none"
+    regroup_bytes: Annotated[
+        int,
+        about(
+            "with partition_by after a shuffle, the uncompressed size of a partition's rows above which it gets "
+            "another file; 0: do not regroup rows, so that each task writes a file to each partition",
+            unit="bytes",
+            ge=0,
+        ),
+    ] = 134_217_728
     external_lock: Annotated[
         str,
         about(

@@ -40,7 +40,7 @@ from jobrunner.runtime.inputs import MapInput, TaskStorage
 from jobrunner.runtime.random_numbers import advance_generators, draw_seeds
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
-from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.spec.settings import InputSection, OutputSection, Settings
 from jobrunner.storage.blobs import Spools
 from jobrunner.storage.listing import Listing
 
@@ -50,7 +50,7 @@ Pairs = list[tuple[Any, Any]]
 
 _URL = "<records>"
 _JOB = job_id_from_number(0)
-_SETTINGS = Settings(input=InputSection(split_files_max=1))
+_SETTINGS = Settings(input=InputSection(split_files_max=1), output=OutputSection(regroup_bytes=0))
 
 
 def run_inline(

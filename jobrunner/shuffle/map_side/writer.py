@@ -382,11 +382,25 @@ def write_block(
     first = next(batches, None)
     if first is None:
         return NO_ROWS
+    return write_partitions(path, [chain((first,), batches)], plan, attempt, token, input_digest, counters)
+
+
+def write_partitions(
+    path: Path,
+    partitions: Iterable[Iterable[Any]],
+    plan: ShufflePlan,
+    attempt: AttemptId,
+    token: Token,
+    input_digest: int,
+    counters: Callable[[], dict[str, int]],
+) -> BlockSummary:
+    """Write a block file, given the sorted batches of each partition. `counters` is called after the last batch."""
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
-    digested = _DigestedBatches(chain((first,), batches))
+    rows = digest = 0
     with PartitionFile(path.with_suffix(".tmp")) as file:
-        rows = write_partition(file, digested, plan)
-        digest = digested.digest & ((1 << 64) - 1)
+        for digested in map(_DigestedBatches, partitions):
+            rows += write_partition(file, digested, plan)
+            digest = (digest + digested.digest) & ((1 << 64) - 1)
         size = file.publish(
             path, attempt=attempt, token=token, digest=digest, counters=counters(), input_digest=input_digest
         )

@@ -81,6 +81,44 @@ def test_commit_step_is_retried_after_kill(
     assert faults.fired(point)
 
 
+def test_regrouped_rows_are_recomputed_after_their_worker_is_lost(
+    shared: tuple[LocalCluster, Faults, Path], tmp_path: Path
+) -> None:
+    """Each reducer must store the same parcels again, because other writers have sealed their files."""
+    cluster, faults, source = shared
+    faults.clear()
+    make_ready(cluster, workers=2)
+    gate = tmp_path / "gate"
+
+    class Gated(jr.OutputFormat):
+        extension = ".txt"
+
+        def partitioning(self) -> list[str]:
+            return ["day"]
+
+        def open_rows(self, stream: Any, schema: Any) -> jr.RowWriter:
+            while jr.task().partition and not gate.exists():
+                jr.task().progress()
+                time.sleep(0.02)
+            return jr.Parquet().open_rows(stream, schema)
+
+        def reader(self) -> Any:
+            return jr.Parquet()
+
+    def spread(_: int, numbers: Iterator[int]) -> Iterator[dict[str, Any]]:
+        return ({"day": n % 20, "n": n, "note": None if n % 3 else "x"} for n in numbers)
+
+    job = jr.Job(map=lambda line: [(int(line) % 7, int(line))], reduce=spread, output_format=Gated())
+    handle = cluster.client.submit(job, input=source, output=tmp_path / "out", reducers=3)
+    wait_until(lambda: handle.status().stages[2].done == 1, what="the first writer")
+    cluster.kill_worker(next(one.worker_id for one in handle.attempts() if one.attempt.stage == "reduce"))
+    wait_until(lambda: handle.status().stages[1].attempts["started"] > 3, what="a rerun")
+    gate.touch()
+    handle.wait()
+    output = jr.open_output(tmp_path / "out", format=Gated())
+    assert len(output.parts) == 20 and sorted(row["n"] for row in output) == list(NUMBERS)
+
+
 def test_named_rows_of_a_map_that_runs_again_count_once(
     shared: tuple[LocalCluster, Faults, Path], tmp_path: Path
 ) -> None:

@@ -331,6 +331,76 @@ def test_many_partitions_need_few_open_files_and_one_file_each(tmp_path: Path) -
     assert parts == {f"k={k}/": [list(range(k, 10_000, 100))] for k in range(100)}
 
 
+def by_day_and_shop(line: str) -> Iterator[tuple[tuple[int, int], int]]:
+    if line == "bad":
+        raise ValueError(line)
+    return (((day, shop), 1) for day in range(3) for shop in range(20))
+
+
+def daily(key: tuple[int, int], counts: Iterable[int]) -> Iterator[dict[str, Any]]:
+    late = {"total": 0.5, "at": date(2026, 1, 1)} if key == (2, 7) else {}
+    yield {"day": key[0], "shop": key[1], "total": sum(counts)} | late
+
+
+DAILY = [{"at": None} | row for key, _ in by_day_and_shop("") for row in daily(key, [1])]
+
+
+def sorted_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    return sorted(rows, key=lambda row: (row["day"], row["shop"]))
+
+
+@pytest.mark.parametrize("format", [jr.Parquet, jr.Csv, jr.JsonLines])
+def test_rows_of_all_reducers_share_one_file_per_partition(tmp_path: Path, format: Any) -> None:
+    job = jr.Job(map=by_day_and_shop, reduce=daily, output_format=format(partition_by="day"), on_error="keep")
+    output = run_locally(job, tmp_path, ["x", "bad"], reducers=4)
+    assert (len(output.parts), len(output.manifest.bad_records)) == (3, 1)
+    assert sorted_rows(output) == DAILY and verify_output(output.url).ok
+
+
+def test_rows_of_a_map_after_a_shuffle_are_regrouped_with_its_named_outputs(tmp_path: Path) -> None:
+    def to_row(pair: tuple[tuple[int, int], int]) -> Iterator[dict[str, Any]]:
+        for row in daily(pair[0], [pair[1]]):
+            jr.named_output("copy").write(row)
+            yield row
+
+    steps = [jr.Step(map=by_day_and_shop, reduce=jr.Sum()), jr.Step(map=to_row)]
+    schema = pa.schema([pa.field("day", "int8", False), ("shop", "int8"), ("total", "float32"), ("at", "date32")])
+    job = jr.Job(steps=steps, output_format=jr.Parquet(schema=schema, partition_by="day"), outputs={"copy": "csv"})
+    main = run_locally(job, tmp_path, ["x"], reducers=4)
+    copy = jr.open_output(main.url, name="copy")
+    assert (len(main.parts), len(copy.parts)) == (3, 1) and sorted_rows(main) == sorted_rows(copy) == DAILY
+
+
+def test_dataset_writes_one_file_per_partition(tmp_path: Path) -> None:
+    counts = jr.from_items(DAILY).groupby(["day", "shop"]).aggregate(n=jr.Count())
+    counts.union(counts.map(dict)).write_parquet(tmp_path / "out", partition_by="day", inline=True, slots=4)
+    output = jr.open_output(tmp_path / "out")
+    assert len(list(output)) == 120 and len(output.parts) == 6  # One for each side of the union.
+
+
+def test_partition_function_decides_the_part_of_each_row(tmp_path: Path) -> None:
+    format = jr.Parquet(partition_by="day")
+    job = jr.Job(map=by_day_and_shop, reduce=daily, partition=lambda key, n: key[1] % n, output_format=format)
+    assert len(run_locally(job, tmp_path, ["x"], reducers=2).parts) == 6
+
+
+def test_large_partition_has_several_writers_and_small_parcels() -> None:
+    def parcels(task: int) -> list[list[Any]]:
+        buffer = RowBuffer(jr.Parquet(partition_by="k"), bytes_max=1 << 22)
+        buffer.add_all({"k": min(number, 1), "n": number, "v": "x" * 10_000} for number in range(600))
+        return list(map(list, buffer.regrouped(task, 4, 16 << 20)))
+
+    sent, rows = list(map(parcels, range(4))), dict[str, list[list[int]]]()
+    assert sent[0] == parcels(0) and max(len(data) for some in sent[0] for _, data in some) < 3 << 20
+    for writer in range(4):
+        buffer = RowBuffer(jr.Parquet(partition_by="k"))
+        for parcel in (parcel for task in sent for parcel in task[writer]):
+            buffer.add_parcel(parcel)
+        for directory, batches in buffer.parts():
+            rows.setdefault(directory, []).append([n for batch in batches for n in batch["n"].to_pylist()])
+    assert rows == {"k=0/": [[0] * 4], "k=1/": [list(range(1, 600)) * 2] * 2}
+
+
 def test_replace_refuses_to_drop_partitions(tmp_path: Path) -> None:
     def days(*numbers: int, format: Any = jr.Csv(partition_by="day"), if_exists: str = "replace") -> list[int]:
         rows = [{"day": number, "v": 0} for number in numbers]

@@ -323,6 +323,19 @@ def test_partitions_and_named_outputs_are_renumbered(project: Project) -> None:
     assert project.resume().reused == {"map": 4}
 
 
+def test_regrouped_rows_are_reused_unless_the_partitioning_changes(project: Project) -> None:
+    flow = (
+        "import jobrunner as jr\n"
+        "rows = lambda key, numbers: [{'key': key, 'n': int(n), 'odd': int(n) % 2} for n in numbers]\n"
+        "job = jr.Job(map=lambda line: [line.split()], reduce=rows, output_format=jr.Parquet(partition_by='odd'))"
+    )
+    project.write("flow.py", flow)
+    first, again = project.run(reducers=2), project.resume(reducers=2)
+    assert (again.reused["reduce"], again.reused["reduce.write"], again.records) == (2, 2, first.records)
+    project.write("flow.py", flow.replace("by='odd'", "by='key'"))
+    assert project.resume(reducers=2).reused == {"map": 4, "reduce": 0, "reduce.write": 0}
+
+
 def test_schema_is_widened_by_a_new_task_and_narrowed_again_without_it(project: Project) -> None:
     project.write("flow.py", ROWS)
     project.run()
