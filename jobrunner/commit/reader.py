@@ -181,7 +181,7 @@ class Output(msgspec.Struct, frozen=True):
             )
         if "schema" not in options:
             is_uniform = columns and self._format().shares_schema
-            options["schema"] = None if is_uniform else _arrow_schema(paths, options)
+            options["schema"] = None if is_uniform else _arrow_schema(paths, options, columns or {})
         dataset = pyarrow.dataset.dataset(paths, **options)
         return _with_partitions(dataset, parts, columns) if columns and "=" in parts[0].name else dataset
 
@@ -269,15 +269,23 @@ def _decompressing(filesystem: Any, name: str) -> Any:
     return pyarrow.fs.PyFileSystem(Decompressing(filesystem))
 
 
-def _arrow_schema(paths: list[str], options: dict[str, Any]) -> Any:
-    """Return a unified schema for all parts, whose column types may differ."""
+def _arrow_schema(paths: list[str], options: dict[str, Any], columns: dict[str, Any]) -> Any:
+    """Return a unified schema for all parts, whose column types may differ. `columns` are those of rows, if any."""
     import pyarrow.dataset
+
+    from jobrunner.formats.values.types import arrow_type
 
     if isinstance(options["format"], pyarrow.dataset.CsvFileFormat):
         names = pyarrow.dataset.dataset(paths[0], **options).schema.names
         return pyarrow.schema([(name, pyarrow.string()) for name in names])
-    schemas = [pyarrow.dataset.dataset(path, **options).schema for path in paths]
-    return pyarrow.unify_schemas(schemas, promote_options="permissive")
+    # Arrow would take text in JSON for a timestamp if it looks like one, and drop the time zone of a real one.
+    known = {name: arrow_type(kind) for name, kind in columns.items() if str(kind).split()[0] in ("str", "datetime")}
+
+    def schema_of(path: str) -> Any:
+        found = pyarrow.dataset.dataset(path, **options).schema
+        return pyarrow.schema([field.with_type(known.get(field.name, field.type)) for field in found], found.metadata)
+
+    return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
 
 
 _READ_BYTES = 1 << 20

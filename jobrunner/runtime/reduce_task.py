@@ -87,7 +87,8 @@ def run_reduce(
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress, plan=plan)
     try:
         if _reads_side_partition(plan, run):
-            return _write_side_partition(run, plan, task, on_fetched, storage)
+            with running(task):  # A custom format may use task() and param().
+                return _write_side_partition(run, plan, task, on_fetched, storage)
         fetched = fetch_input(run, _limits(plan, run), task)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")

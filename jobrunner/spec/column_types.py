@@ -39,6 +39,8 @@ DEPTH_MAX = 128  # Maximum nesting depth of a type.
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 _BRACKET = re.compile(r"[\[\]{}]")
 _DECIMAL = re.compile(r"decimal -?[0-9]{1,18}")
+_ARROW_DECIMAL = re.compile(r"arrow decimal128\([0-9]{1,2}, ([0-9]{1,2})\) ")
+_ARROW_TIMESTAMP = re.compile(r"arrow timestamp\[[mn]?s(?:, tz=([^\] ]+))?\] ")
 _INTEGERS = ("int", "uint", "bigint")
 _BY_SIZE = (("int8", "int16", "int32", "int"), ("uint8", "uint16", "uint32", "uint"), ("float16", "float32", "float"))
 _WIDEST = {name: "float" if "float" in names else "int" for names in _BY_SIZE for name in names[:-1]}
@@ -114,12 +116,21 @@ def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
         names = next((list(names) for names in _BY_SIZE if one in names and other in names), [])
         if names:
             return max(one, other, key=names.index)
-        one, other = _WIDEST.get(one, one), _WIDEST.get(other, other)
+        one, other = _widest(one), _widest(other)
         return one if one == other else _merge_scalars(one, other)
     if isinstance(one, list) and isinstance(other, list) and len(one) == len(other) == 2:
         item = merge_row_types(one[1], other[1])
         return None if item is None else ["list", item]
     return None
+
+
+def _widest(kind: str) -> str:
+    """Return the type of the Python values of a sized type. Arrow infers precisions and units from each batch."""
+    if found := _ARROW_DECIMAL.match(kind):
+        return f"decimal {max(SCALE, int(found[1]))}"
+    if found := _ARROW_TIMESTAMP.match(kind):
+        return f"datetime {found[1]}" if found[1] else "datetime"  # The writer rejects nanoseconds.
+    return _WIDEST.get(kind, kind)
 
 
 def _merge_names(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> list[str]:

@@ -50,6 +50,8 @@ def describe_non_pair(item: Any) -> str:
     if is_row(item):
         fix = "only the last function of a job may yield rows, and then it must not yield pairs too"
         return f"expected (key, value) pairs, got the row {shown}: {fix}"
+    if convert := next((name for name in ("_asdict", "to_dict") if hasattr(item, name)), None):
+        return f"expected (key, value) pairs or rows, got {' '.join(shown.split())}: for a row, yield its .{convert}()"
     return f"expected (key, value) pairs, got {shown}: write `yield key, value` (a key alone is for reduce=Count())"
 
 

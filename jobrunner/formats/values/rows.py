@@ -97,6 +97,8 @@ def _plain(value: Any) -> Any:
         return {name: item if type(item) in _SCALARS else _plain(item) for name, item in value.items()}
     if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
         return np.array(value, value.dtype.type) if value.ndim else value[()]
+    if kind.__name__ in ("NaTType", "NAType"):  # pandas.NaT and pandas.NA.
+        return None
     if isinstance(value, Enum):
         return _plain(value.value)
     if isinstance(value, UUID):

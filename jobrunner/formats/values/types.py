@@ -430,13 +430,19 @@ def _byte(found: "re.Match[bytes]") -> bytes:
     return b"\\" if found[1] == b"\\" else bytes([int(found[1][1:], 16)])
 
 
+def _number(text: str) -> float | int:
+    """Parse a field of a column of floats and integers. An integer that no float equals stays one."""
+    value = float(text)
+    return int(text) if abs(value) >= 2**53 and text.lstrip("-").isdigit() and int(text) != value else value
+
+
 FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}
 FROM_JSON: dict[str, Callable[[Any], Any]] = {
     "decimal": Decimal, "date": date.fromisoformat, "datetime": datetime.fromisoformat, "time": time.fromisoformat,
     "bytes": unescaped_bytes,
 }  # fmt: skip
 _FROM_TEXT: dict[str, Callable[[str], Any]] = {
-    **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": float, JSON: json.loads,
+    **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": _number, JSON: json.loads,
 }  # fmt: skip
 
 

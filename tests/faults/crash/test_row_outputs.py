@@ -112,9 +112,8 @@ def test_regrouped_rows_are_recomputed_after_their_worker_is_lost(
     handle = cluster.client.submit(job, input=source, output=tmp_path / "out", reducers=3)
     wait_until(lambda: handle.status().stages[2].done == 1, what="the first writer")
     cluster.kill_worker(next(one.worker_id for one in handle.attempts() if one.attempt.stage == "reduce"))
-    wait_until(lambda: handle.status().stages[1].attempts["started"] > 3, what="a rerun")
     gate.touch()
-    handle.wait()
+    assert handle.wait().status.stages[1].attempts["started"] > 3
     output = jr.open_output(tmp_path / "out", format=Gated())
     assert len(output.parts) == 20 and sorted(row["n"] for row in output) == list(NUMBERS)
 

@@ -182,6 +182,7 @@ def test_empty_dicts_are_null_in_parquet(tmp_path: Path) -> None:
         ([{"a": 1}, ("a", 1)], "either rows or"),
         ([("a", 1), {"a": 1}], "must not yield pairs too"),
         ([{"a": 1}, 5], "a row is a dict"),
+        ([Decimal(1).as_tuple()], r"yield its \._asdict"),
     ],
 )
 def test_invalid_rows_name_the_function_and_the_problem(rows: list[Any], message: str) -> None:
@@ -223,6 +224,35 @@ def test_batch_function_keeps_any_columns(tmp_path: Path) -> None:
     table = run_locally(job, tmp_path, ["0", "1", "2"]).arrow().to_table()
     assert table["name"].to_pylist() == ["a", "b", "c"]
     assert table.select(list(columns)).slice(0, 2).equals(pa.table(columns))
+
+
+def test_batches_with_other_precisions_and_units_widen(tmp_path: Path) -> None:
+    at = datetime(2026, 1, 1, tzinfo=UTC)
+    rows = [{"price": Decimal(text), "at": at, "naive": datetime(2026, 1, 1)} for text in ("1.5", "10.25")]
+    schemas = [
+        pa.schema({"price": pa.decimal128(*digits), "at": pa.timestamp(unit, "UTC"), "naive": pa.timestamp(unit)})
+        for digits, unit in (((2, 1), "s"), ((4, 2), "ns"))
+    ]
+    tables = [pa.Table.from_pylist([row], schema) for row, schema in zip(rows, schemas, strict=True)]
+    job = jr.Job(map=jr.batch(lambda lines: tables[int(lines[0][0].as_py())]), output_format="parquet")
+    assert list(run_locally(job, tmp_path, ["0", "1"])) == rows
+
+
+def test_integers_beside_floats_in_csv_are_read_back_exactly(tmp_path: Path) -> None:
+    rows = [{"a": (1 << 60) + 1}, {"a": 1e300}, {"a": float("inf")}]
+    assert list(write(tmp_path, [rows[:1], rows[1:]], "csv")) == rows
+
+
+def test_json_lines_keep_text_and_time_zones_in_arrow(tmp_path: Path) -> None:
+    row = {"n": 1, "k": "a", "text": "2026-01-01", "at": VALUES["zoned"], "naive": VALUES["naive"]}
+    table = write(tmp_path, [[row], [{"k": "b"}]], jr.JsonLines(partition_by="k")).arrow().to_table()
+    assert table.to_pylist() == [row, dict.fromkeys(row) | {"k": "b"}]
+
+
+def test_missing_values_of_pandas_are_null() -> None:
+    pd = pytest.importorskip("pandas")
+    rows = [{"at": pd.NaT, "n": pd.NA}, {"at": pd.Timestamp("2026-01-01"), "n": 1}]
+    assert table_of(rows).to_pylist() == [{"at": None, "n": None}, rows[1]]
 
 
 SCHEMA = pa.schema(
