@@ -165,7 +165,8 @@ _LOG_FILES = {
     "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
     "paimon": re.compile(r"snapshot-\d+"),
 }
-_PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}")  # Also Paimon's buckets and Iceberg's hashes.
+# Also Paimon's buckets, Iceberg's hashes, and the directories of our jobs in a table.
+_PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|j-[0-9a-z]{26}")
 _OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
 
 
@@ -253,6 +254,8 @@ class _Checker:
             names = self._names(directory.url)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
             findings = list(self._tables(directory, markers)) if directory.has_input else []
+            if markers.keys() & {"delta", "iceberg"} and findings:
+                markers.pop("ours", None)  # Our directory in a table does not indicate an unfinished output.
             findings += _unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
                 findings += self._output(directory, names, kept)
