@@ -67,6 +67,52 @@ def test_types_survive_creating_and_appending(lake: Lake) -> None:
     lake.assert_clean()
 
 
+def test_maps_are_written_from_rows_and_batches(lake: Lake) -> None:
+    def batch(item: pa.DataType, value: Any) -> pa.Table:
+        return pa.table({"m": pa.array([[("skipped", None)], [("k", value)], None], pa.map_(pa.string(), item))})[1:]
+
+    lake.write(batch(pa.struct({"a": pa.int64(), "b": pa.list_(pa.string())}), {"a": 1, "b": ["x"]}))
+    lake.write([{"m": {"k": {"a": 2}}}])
+    lake.write(batch(pa.struct({"a": pa.int32()}), {"a": 3}))
+    items = [{"a": 1, "b": ["x"]}, {"a": 2, "b": None}, {"a": 3, "b": None}]
+    rows = in_order({"m": [("k", item)]} for item in items)
+    assert lake.read() == in_order(rows + [{"m": None}] * 2)
+    assert [row for row in lake.rows() if row["m"]] == rows  # pyiceberg reads a null map of structs as empty.
+    with pytest.raises(BadOutput, match=r"'m\.c': the schema has no such field"):
+        lake.write(batch(pa.struct({"a": pa.int64(), "c": pa.int64()}), {"a": 4, "c": 5}))
+    with pytest.raises(BadOutput, match=r"'m\.a': found string"):
+        lake.write(batch(pa.struct({"a": pa.string()}), {"a": "6"}))
+
+
+@pytest.mark.parametrize(
+    ("row", "partition_by", "words"),
+    [
+        ({"t": date(2026, 1, 2), "t_day": 1}, ["day(t)"], "t_day"),
+        ({"a.b": 1, "a": {"b": 2}}, [], r"a\.b"),
+        ({"n": 1}, ["bucket(2, n)", "bucket(4, n)"], "allowed: one of them"),
+    ],
+)
+def test_iceberg_table_that_cannot_be_created_does_not_block_the_abort(
+    iceberg: Lake, row: dict[str, Any], partition_by: list[str], words: str
+) -> None:
+    job = iceberg.submit(partition_by=partition_by).run([row])
+    with pytest.raises(CommitRefused, match=words):
+        job.publish()
+    assert job.abort() == "withdrawn" and iceberg.files() == []
+    with pytest.raises(SpecError, match=words):
+        iceberg.submit(partition_by=partition_by, schema=pa.Table.from_pylist([row]).schema)
+
+
+def test_iceberg_files_of_a_dropped_partition_column_are_not_overwritten(iceberg: Lake) -> None:
+    iceberg.write(ONE, partition_by=["day"])
+    iceberg.table().update_spec().remove_field("day").commit()
+    iceberg.table().update_schema().delete_column("day").commit()
+    with pytest.raises(SpecError, match=r"dropped column \(day\)"):
+        iceberg.submit("overwrite")
+    iceberg.write([{"n": 2}])
+    assert iceberg.read() == [{"n": 1}, {"n": 2}]
+
+
 def test_partition_values_are_read_back_and_replaced(lake: Lake) -> None:
     texts = [*(f"a{chr(code)}b" for code in range(32, 127) if not chr(code).isalnum()), "ü", "NULL", "%20", "01", None]
     for n in (1, 2):

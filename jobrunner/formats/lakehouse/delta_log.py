@@ -72,6 +72,9 @@ class DeltaLog(Table):
     def new_location(self) -> str:
         return self.address.name
 
+    def check_new(self, layout: Layout) -> None:
+        Schema.from_arrow(layout.schema)
+
     def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         columns = [field.column for field in layout.partition]
         create_table_with_add_actions(

@@ -23,7 +23,8 @@ from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
 from pyiceberg.table import Table as IcebergTable
 from pyiceberg.table import Transaction
-from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.table.metadata import TableMetadata, new_table_metadata
+from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
 from pyiceberg.types import LongType, NestedField
@@ -136,23 +137,32 @@ class IcebergCatalog(Table):
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
         return canonical_url(f"{url_of(self.address.catalog['warehouse']).rstrip('/')}/{namespace}/{name}")
 
+    def check_new(self, layout: Layout) -> None:
+        names = [field.name for field in layout.partition]
+        if repeated := [field for field in layout.partition if names.count(field.name) > 1]:
+            raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
+        new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
+
     def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         if not self._catalog.namespace_exists(namespace := self.address.name.rpartition(".")[0]):
             with contextlib.suppress(NamespaceAlreadyExistsError):
                 self._catalog.create_namespace(namespace)
-        schema = arrow_io.pyarrow_to_schema(layout.schema)
-        fields = [
-            IcebergPartitionField(
-                schema.find_field(field.column).field_id, 1_000 + number, parse_transform(field.transform), field.name
-            )
-            for number, field in enumerate(layout.partition)
-        ]
-        transaction = self._catalog.create_table_transaction(
-            self.address.name, schema, _location_of(location), PartitionSpec(*fields)
-        )
+        schema, spec = _definition(layout)
+        transaction = self._catalog.create_table_transaction(self.address.name, schema, _location_of(location), spec)
         if reason := mismatch(list(layout.schema), list(_arrow_schema(transaction.table_metadata.schema()))):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
         _commit(transaction, job, outcome, files, [])
+
+
+def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
+    schema = arrow_io.pyarrow_to_schema(layout.schema)
+    fields = [
+        IcebergPartitionField(
+            schema.find_field(field.column).field_id, 1_000 + number, parse_transform(field.transform), field.name
+        )
+        for number, field in enumerate(layout.partition)
+    ]
+    return schema, PartitionSpec(*fields)
 
 
 class _IcebergSnapshot(Snapshot):
@@ -175,7 +185,10 @@ class _IcebergSnapshot(Snapshot):
             is_equality = file.content == manifest.DataFileContent.EQUALITY_DELETES
             if is_equality or file.file_format != manifest.FileFormat.PARQUET:
                 kind = "equality deletes" if is_equality else f"deletes in {file.file_format.name.title()} files"
-                raise SpecError(f"{self._address} has {kind}, which jobrunner cannot apply: compact the table first")
+                raise SpecError(
+                    f"{self._address} has {kind}, which jobrunner cannot apply: compact the table first, and remove "
+                    "its dangling delete files"
+                )
         scan = self._table.scan(snapshot_id=self._pinned)
         schema, mapping = scan.projection(), self._table.name_mapping()
         for number in sorted(schema.field_ids):
@@ -218,8 +231,17 @@ class _IcebergSnapshot(Snapshot):
                 what = "a nested or dropped column" if field.source_id not in columns else "an unknown transform"
                 raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
-        specs = (file.spec_id for file in self._live_files(manifest.ManifestContent.DATA))
-        if mode == "overwrite_partitions" and len(table.specs()) > 1 and set(specs) - {table.spec().spec_id}:
+        files = (
+            self._live_files(manifest.ManifestContent.DATA) if mode in OVERWRITING and len(table.specs()) > 1 else ()
+        )
+        earlier = {file.spec_id for file in files} - {table.spec().spec_id}
+        for field in (field for spec in sorted(earlier) for field in table.specs()[spec].fields):
+            if field.source_id not in table.schema().field_ids:
+                raise SpecError(
+                    f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
+                    "pyiceberg cannot remove: rewrite those files, or use mode append"
+                )
+        if mode == "overwrite_partitions" and earlier:
             raise SpecError(
                 f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
                 "rewrite those files, or use mode overwrite"

@@ -132,6 +132,10 @@ class Table(ABC):
         """Return the canonical URL that the table gets if it is created."""
 
     @abstractmethod
+    def check_new(self, layout: Layout) -> None:
+        """Raise the error with which `create` would reject this layout. Does no I/O."""
+
+    @abstractmethod
     def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         """Like `Snapshot.commit`, provided that the table still does not exist."""
 

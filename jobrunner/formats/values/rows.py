@@ -137,7 +137,25 @@ def row_type(kind: Any) -> ColumnType:
     if pa.types.is_decimal128(kind) and kind.precision == 38 and kind.scale:
         return f"decimal {kind.scale}"
     known = None if isinstance(kind, pa.BaseExtensionType) else _sized_types().get(kind) or types.type_of_arrow(kind)
+    kind = _without_metadata(kind)
     return known or f"{_OPAQUE}{kind} {encode_arrow_schema(pa.schema([('', kind)]))}"
+
+
+def _without_metadata(kind: Any) -> Any:
+    """Return an equal type without field ids and other details that equality ignores, but serialization does not."""
+
+    def plain(field: Any, name: str) -> Any:
+        return pa.field(name, _without_metadata(field.type), field.nullable)
+
+    if pa.types.is_map(kind):
+        return pa.map_(plain(kind.key_field, "key"), plain(kind.item_field, "value"), kind.keys_sorted)
+    if pa.types.is_struct(kind):
+        return pa.struct([plain(field, field.name) for field in kind])
+    if pa.types.is_fixed_size_list(kind):
+        return pa.list_(plain(kind.value_field, "item"), kind.list_size)
+    if _is_list(kind):
+        return (pa.list_ if pa.types.is_list(kind) else pa.large_list)(plain(kind.value_field, "item"))
+    return kind
 
 
 @lru_cache(maxsize=1)
@@ -397,9 +415,8 @@ def conform(column: Any, target: Any, path: str = "") -> Any:
             return _conform_struct(column, target, path)
         if _is_list(kind) and _is_list(target):
             return _conform_list(column, target, path)
-        is_map = pa.types.is_map(kind) and pa.types.is_map(target)
-        if is_map and column.items.null_count and not target.item_field.nullable:
-            raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
+        if pa.types.is_map(kind) and pa.types.is_map(target):
+            return _conform_map(column, target, path)
         if isinstance(target, pa.BaseExtensionType):
             if target.extension_name == "arrow.uuid" and _family(kind) == "str":  # UUIDs are captured as text.
                 column = _uuid_bytes(column, path)
@@ -447,6 +464,15 @@ def _conform_list(column: Any, target: Any, path: str) -> Any:
     offsets = pa.concat_arrays([_numbers(np.zeros(1, np.int32)), pc.cumulative_sum(lengths)])
     lists = pa.ListArray.from_arrays(offsets, items, mask=column.is_null() if column.null_count else None)
     return lists.cast(target)
+
+
+def _conform_map(column: Any, target: Any, path: str) -> Any:
+    column = pa.concat_arrays([column])  # The keys and items of a slice are those of the whole array.
+    keys, items = conform(column.keys, target.key_type, path), conform(column.items, target.item_type, path)
+    if items.null_count and not target.item_field.nullable:
+        raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
+    entries = pa.StructArray.from_arrays([keys, items], fields=[target.key_field, target.item_field])
+    return pa.Array.from_buffers(target, len(column), column.buffers()[:2], children=[entries])
 
 
 def _conform_scalars(column: Any, target: Any, path: str) -> Any:
