@@ -17,13 +17,14 @@ from msgspec.structs import asdict, replace
 from jobrunner.api.definition import JobDefinition
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.api.shipping.stage_fingerprint import CodeFingerprint, JobFingerprinter
+from jobrunner.commit.registry import TABLE
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.pickling import memo_classes
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import combiner_of
-from jobrunner.ids import StageName
+from jobrunner.ids import JobId, StageName
 from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
@@ -161,6 +162,7 @@ class Resumption:
             if not self._code.fingerprinter.may_be_seeded():
                 plan = replace(plan, seeds=self._history.latest.seeds)
             plan, matches = with_reusable(_with_earlier_splits(plan, self._history), self._history)
+            _refuse_second_append(plan, matches, self._history)
             for line in _describe(plan, matches, self._history):
                 logger.warning("resume: %s", line)
         elif self._is_resuming:
@@ -317,6 +319,15 @@ def with_reusable(plan: JobPlan, history: "History") -> "tuple[JobPlan, dict[str
     environments = {id: history.environments[id] for id in used}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments)
     return replace(plan, resume=resume), matches
+
+
+def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
+    """Raise SpecError if the reused work is in the output table already: a run may be killed after its commit."""
+    runs = {task.record.run for one in matches.values() for task in one.reusable.values()}
+    if runs and plan.output.commit == TABLE:
+        from jobrunner.commit.table.committer import TableCommitter
+
+        TableCommitter(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
 
 
 def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> Iterator[str]:

@@ -4,7 +4,7 @@ import contextlib
 import errno
 import os
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self
 
@@ -21,6 +21,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
 from jobrunner.formats.lakehouse.table import OVERWRITING, Address, Snapshot, Target, table_errors
 from jobrunner.formats.registry import load_format
+from jobrunner.ids import JobId
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputTarget
@@ -88,6 +89,25 @@ class TableCommitter(OutputCommitter):
         from jobrunner.commit.table.maintenance import verify_table
 
         return verify_table(url)
+
+    def check_resumable(self, earlier: Iterable[JobId]) -> None:
+        """Raise SpecError if reusing the work of these interrupted jobs could append their rows a second time."""
+        address = self._target.address
+        if self._target.mode != "append":
+            return
+        with table_errors("read", address):
+            snapshot = open_table(address).load()
+            for id in earlier:
+                job = TableJob(self._directory, address, id, self._plan.output_settings)
+                outcome = snapshot.outcome(id) if snapshot else None
+                if outcome == "committed":
+                    raise SpecError(
+                        f"resume: job {id} was interrupted after it had appended its rows to {address}, so there is "
+                        "nothing to resume; a run without --resume would append them again"
+                    )
+                if outcome is None and self._directory.exists(job.record_path) and self._directory.exists(job.gate):
+                    fix = f"`jobrunner recover {shown_url(self._directory.url)}` finishes it"
+                    raise SpecError(f"resume: job {id} has an unfinished commit to {address}; {fix}")
 
     def write_sentinel(self) -> None:
         self._job.write_sentinels()

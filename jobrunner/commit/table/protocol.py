@@ -86,7 +86,7 @@ class TableJob:
         self.directory, self.address, self.job, self._settings = directory, address, job, settings
         self.staging, self.manifest_path = f"{STAGING}/{job}", f"{COMMITS}/{job}.json"
         self.sentinel, self.gate = f"{self.staging}/SUBMITTED", f"{self.staging}/GATE"
-        self.record_path = f"{self.staging}/COMMIT.json"
+        self.record_path, self._runs = f"{self.staging}/COMMIT.json", f"{self.staging}/runs"
         self.data = f"data/{job}" if address.kind == "iceberg" else job
         # A host that has its own file at the path of a SQLite catalog would commit to that one.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
@@ -137,12 +137,14 @@ class TableJob:
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
         manifest = self._manifest(record)
         inspect = cache(lambda: self._inspect(target, record, manifest))
+        run = f"{self._runs}/{min((winner.token for winner in record.winners), default=0)}"  # Tokens are claimed.
 
         def commit(snapshot: Snapshot | None) -> None:
             failpoint("table.publish.loaded")
             self._refuse_if_aborted()
             layout, files = inspect()
             check_table(target, layout, snapshot, self.directory.url)
+            self._refuse_other_runs(run)
             if not self.directory.exists(self.record_path):
                 version = snapshot.version if snapshot else None
                 self.directory.put(self.record_path, msgspec.json.encode(TableRecord(target, record, layout, version)))
@@ -157,12 +159,21 @@ class TableJob:
 
         if self._transact(commit, "committed") == "aborted":
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
-        self._write_manifest(manifest)
+        stored = self.record()  # Another run with this job id may have made the commit.
+        self._write_manifest(self._manifest(stored.record) if stored else manifest)
+
+    def _refuse_other_runs(self, run: str) -> None:
+        """Let at most one of several clusters that run this job id proceed. Each writes before it reads."""
+        self.directory.put(run, b"publishing")
+        if any(path != run for path in self.directory.files(self._runs) if path.rpartition("/")[2].isdecimal()):
+            self._refuse_if_aborted()
+            message = f"{self.address}: another cluster is committing a job with the id {self.job}"
+            raise CommitRefused(message, url=self.directory.url)
 
     def _refuse_if_aborted(self) -> None:
         if not self.directory.exists(self.gate):
             if not self.directory.exists(self.sentinel):  # Cleanup has finished, and will not delete a late record.
-                self.directory.delete(self.record_path)
+                self._delete([self.record_path, *self.directory.files(self._runs)])
                 self.directory.prune(self.staging)
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
 

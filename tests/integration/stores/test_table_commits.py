@@ -19,6 +19,7 @@ from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone
 from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import iceberg_catalog
+from jobrunner.protocol.worker import Winners
 from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
 
 PLACES = [f"{kind}-{store}" for kind in KINDS for store in ("disk", "s3")]
@@ -277,6 +278,26 @@ def test_job_id_is_committed_only_once(lake: Lake) -> None:
     lake.submit(number=7).run(OLD).finish()
     with pytest.raises(SpecError, match="already committed"):
         lake.submit(number=7)
+
+
+@pytest.mark.parametrize("lake", ["delta-disk"], indirect=True)
+@pytest.mark.parametrize("step", ["table.publish.before", "table.publish.after"])
+def test_one_job_id_on_two_clusters_keeps_the_committed_files(lake: Lake, step: str) -> None:
+    lake.write(OLD)
+    first, second = lake.submit(number=7).run(NEW), lake.submit(number=7)
+    second.winners = Winners([second.attempt(NEW, attempt=1)], {})
+    with Process(first.publish, f"{step}=pause") as paused:
+        paused.wait_until_paused()
+        if step.endswith("after"):
+            second.finish()
+        else:
+            with pytest.raises(CommitRefused, match="another cluster"):
+                second.publish()
+            assert second.abort() == "withdrawn"
+        paused.resume()
+        assert paused.wait() == (0 if step.endswith("after") else 3)
+    assert lake.rows() == in_order(OLD + NEW if step.endswith("after") else OLD)
+    lake.assert_clean()
 
 
 @pytest.mark.parametrize("lake", PLACES[::2], indirect=True)

@@ -116,14 +116,12 @@ def test_failed_job_leaves_the_table_untouched(kind: str, tmp_path: Path) -> Non
     assert lake.files() == files and lake.rows() == ROWS
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("kind", KINDS)
-def test_recover_finishes_the_commit_of_a_killed_run(kind: str, tmp_path: Path) -> None:
-    lake, points = Lake(kind, tmp_path), tmp_path / "points"
-    points.mkdir()
-    (points / "table.publish.before").write_text("pause")
-    run = start(tmp_path, *write_job(lake, tmp_path, "error"), JOBRUNNER_FAILPOINTS_DIR=str(points))
-    while not list(points.glob("table.publish.before.*")):
+def kill_run_at(step: str, home: Path, arguments: list[str]) -> None:
+    """Run a job up to a step of its commit, and kill all its processes there."""
+    (points := home / "points").mkdir()
+    (points / step).write_text("pause")
+    run = start(home, *arguments, JOBRUNNER_FAILPOINTS_DIR=str(points))
+    while not list(points.glob(f"{step}.*")):
         assert run.poll() is None, finish(run)
         time.sleep(0.05)
     processes = [psutil.Process(run.pid), *psutil.Process(run.pid).children(recursive=True)]
@@ -132,8 +130,37 @@ def test_recover_finishes_the_commit_of_a_killed_run(kind: str, tmp_path: Path) 
             with contextlib.suppress(psutil.NoSuchProcess):
                 action(process)
     run.communicate()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
+def test_recover_finishes_the_commit_of_a_killed_run(kind: str, tmp_path: Path) -> None:
+    lake = Lake(kind, tmp_path)
+    kill_run_at("table.publish.before", tmp_path, write_job(lake, tmp_path, "error"))
     assert "ready to publish" in finish(start(tmp_path, "gc", lake.location))
     assert "published" in finish(start(tmp_path, "recover", lake.location))
     assert "2 parts, 2 records" in finish(start(tmp_path, "verify", lake.location))
     assert lake.rows() == ROWS
+    lake.assert_clean()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("kind", "step", "status", "words"),
+    [
+        ("iceberg", "loaded", 0, "reused finished tasks"),
+        ("delta", "before", 2, "unfinished commit"),
+        ("delta", "after", 2, "nothing to resume"),
+    ],
+)
+def test_resuming_a_killed_append_adds_its_rows_once(
+    kind: str, step: str, status: int, words: str, tmp_path: Path
+) -> None:
+    lake = Lake(kind, tmp_path)
+    lake.write(ROWS, partition_by=["day"])
+    kill_run_at(f"table.publish.{step}", tmp_path, arguments := write_job(lake, tmp_path, "append"))
+    assert words in finish(start(tmp_path, *arguments, "--resume"), status)
+    if status:
+        finish(start(tmp_path, "recover", lake.location))
+    assert lake.rows() == in_order(ROWS * 2)
     lake.assert_clean()
