@@ -15,7 +15,7 @@ from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import open_directory
-from jobrunner.commit.table.protocol import TableJob
+from jobrunner.commit.table.protocol import TableJob, check_creatable
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
@@ -68,6 +68,7 @@ class TableCommitter(OutputCommitter):
         read_version = snapshot.version if snapshot and overwrites_input else None
         target = Target(address, mode, format.partition_fields(), layout, read_version)
         target = plan_layout(target, format.row_schema())
+        check_creatable(address, target.layout)
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)
         return OutputTarget(location, "table", format=format.bound_to(target))

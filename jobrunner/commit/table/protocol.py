@@ -192,6 +192,7 @@ class TableJob:
         from jobrunner.formats.lakehouse.writer import inspect_file, written_layout
 
         layout = written_layout(target, [file.schema for winner in record.winners for file in winner.files])
+        check_creatable(target.address, layout)
 
         def inspect(part: Part) -> DataFile:
             return inspect_file(
@@ -295,6 +296,13 @@ class TableJob:
     def _delete(self, paths: list[str]) -> None:
         with ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX) as pool:
             list(pool.map(self.directory.delete, paths))
+
+
+def check_creatable(address: Address, layout: Layout | None) -> None:
+    """Raise SpecError if the library rejects the layout of a new table. At the commit, that would block the abort."""
+    if layout is not None and not layout.table_id:
+        with table_errors("create", address):
+            open_table(address).check_new(layout)
 
 
 def check_table(target: Target, written: Layout, snapshot: Snapshot | None, location: str) -> None:

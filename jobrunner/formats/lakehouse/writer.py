@@ -15,9 +15,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.lakehouse.formats import open_table
 from jobrunner.formats.lakehouse.schemas import encode_schema, mismatch, new_table_schema, rebuild, unstorable
-from jobrunner.formats.lakehouse.table import DataFile, Kind, Layout, PartitionField, Target, table_errors
+from jobrunner.formats.lakehouse.table import DataFile, Kind, Layout, PartitionField, Target
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.parquet import ParquetRowWriter
 from jobrunner.formats.rows import as_bad_output
@@ -69,10 +68,7 @@ def _without_ids(schema: pa.Schema) -> list[pa.Field]:
 def _new_layout(schema: pa.Schema, target: Target) -> Layout:
     if reason := unstorable(schema, target.address.kind) or _unpartitionable(schema, target.partition):
         raise SpecError(f"{target.address} cannot be created: {reason}")
-    layout = Layout(encode_schema(schema), target.partition)
-    with table_errors("create", target.address):  # At the commit, the error would also prevent the abort.
-        open_table(target.address).check_new(layout)
-    return layout
+    return Layout(encode_schema(schema), target.partition)
 
 
 def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> str:
