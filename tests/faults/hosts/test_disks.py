@@ -54,7 +54,10 @@ def files(cluster: Deployment, directories: str) -> list[str]:
 def test_disk_filled_by_map_output_is_freed(cluster: Deployment) -> None:
     status = cluster.wait(submit(cluster, "large", 100))
     assert status["state"] == "failed" and "No space left" in status["error"]["message"]
-    wait_until(lambda: not files(cluster, "worker-0/*/"), what="an empty directory")
+    wait_until(
+        lambda: all(path.startswith("worker-0/finished/") for path in files(cluster, "worker-0/*/")),
+        what="a directory with only the work kept for --resume",
+    )
     assert cluster.wait(submit(cluster, "small", 2))["state"] == "committed"
 
 
