@@ -276,9 +276,9 @@ def test_declared_schema_is_the_schema_of_every_part(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "misfit",
     [{"id": None}, {"id": "1"}, {"id": 1.5}, {"id": 1 << 31}, {"id": True}, {"other": 1}, {"price": Decimal("0.001")},
-     {"price": 0.5}, {"score": 1e300}, {"vector": [1]}, {"at": date(2026, 1, 1)}, {"at": datetime.now(UTC)},
-     {"at": datetime(2026, 1, 1, microsecond=1)}, {"inner": {}}, {"inner": {"x": -1}}, {"kind": 1},
-     {"tags": {"a": "b"}}],
+     {"price": 0.5}, {"score": 1e300}, {"vector": [1]}, {"at": date(2026, 1, 1)}, {"kind": 1},
+     {"at": datetime(2026, 1, 1, tzinfo=UTC)}, {"at": datetime(2026, 1, 1, microsecond=1)}, {"inner": {}},
+     {"inner": {"x": -1}}, {"tags": {"a": "b"}}],
     ids=str,
 )  # fmt: skip
 def test_row_that_does_not_fit_the_schema_names_the_field(misfit: dict[str, Any]) -> None:
