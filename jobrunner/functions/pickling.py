@@ -21,12 +21,12 @@ import io
 import pickle
 import sys
 from collections.abc import Callable, Sequence
-from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import cache, partial
 from importlib import import_module
 from inspect import getattr_static, isdatadescriptor
-from operator import attrgetter, itemgetter
+from operator import attrgetter, methodcaller
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
@@ -40,6 +40,7 @@ _SEPARATOR = b"\xf7row\x91end\xc0"  # It does not overlap itself, so a value tha
 _PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
 _KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
 _PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__getinitargs__")
+_KEEP_FOLD = methodcaller("__reduce_ex__", 4)  # For protocol 3, datetimes and times omit their `fold`.
 
 _shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
 _registered: list[type] = []
@@ -79,7 +80,7 @@ def class_order() -> tuple[Sequence[int], int]:
 
 class _Removed:
     def __new__(cls, *arguments: Any) -> Any:
-        raise BadValue("reused map output has an instance of a class that no longer exists; run without --resume")
+        raise BadValue("reused map output has an instance of a class that was changed or removed; run without --resume")
 
 
 def _shared_object(index: int) -> Any:
@@ -91,7 +92,7 @@ def _memo_objects() -> list[Any]:
     """Return the common objects, then two entries for each class: itself, and its `Layout.restore` or a placeholder."""
     objects: list[Any] = list(_COMMON)
     for kind, layout in _record_layouts().items():
-        objects += kind, layout.restore if layout else object()
+        objects += kind, layout.restore if layout else partial(_Removed)
     return objects
 
 
@@ -159,13 +160,9 @@ def _record_layout(kind: Any) -> Layout | None:
 
 
 def _dict_reader(names: list[str]) -> Callable[[Any], Any]:
-    get_all, count = itemgetter(*names), len(names)
-
     def snapshot(value: Any) -> Any:
-        try:
-            return get_all(state) if len(state := value.__dict__) == count else (value,)
-        except KeyError:
-            return (value,)
+        state = value.__dict__
+        return (*state.values(),) if [*state] == names else (value,)
 
     return snapshot
 
@@ -201,14 +198,17 @@ def _has_default_pickling(kind: type) -> bool:
 
 
 @cache
-def _own_reducers() -> dict[type, Any]:
+def _own_reducers() -> dict[Any, Any]:
     """Return a dispatch table for the job's subclasses of key types that have a constructor but no pickling methods.
 
     Pickle would call that constructor with the finished value, which fails or converts the value a second time.
+    The table also keeps the `fold` of subclasses of datetime and time.
     """
-    return {
+    own = _shared[len(_COMMON) :]
+    folded = [kind for kind in own if kind.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)]
+    return dict.fromkeys(folded, _KEEP_FOLD) | {
         kind: partial(_reduce_subclass, base)
-        for kind in _shared[len(_COMMON) :]
+        for kind in own
         for base in _KEY_BASES
         if issubclass(kind, base)
         and (kind.__new__ is not base.__new__ or base is tzinfo)
@@ -226,8 +226,9 @@ def _new_instance(base: Any, kind: type, *arguments: Any) -> Any:
 
 
 def _dispatch_table() -> dict[Any, Any]:
-    direct = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # Skips object.__reduce_ex__.
-    table: dict[Any, Any] = {**direct, ZoneInfo: _reduce_zone, **_own_reducers(), **copyreg.dispatch_table}
+    table: dict[Any, Any] = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # Faster.
+    table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
+    table |= {**_own_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
         table[dateutil_zone] = _reduce_dateutil_zone
     return table
@@ -269,7 +270,10 @@ class RowPickler:
             rows = []
         finally:
             self._pickler.fast = False
-        return rows if len(rows) == len(values) else list(map(self.dump, values))
+        if len(rows) == len(values):
+            return rows
+        # Retry each value alone, so that its row does not depend on its neighbors.
+        return [self.dump(values[0])] if len(values) == 1 else [self.dump_immutable([one])[0] for one in values]
 
     def dump_snapshots(self, snapshots: Sequence[Any], kinds: Sequence[Any]) -> list[bytes]:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""

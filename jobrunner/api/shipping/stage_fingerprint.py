@@ -71,9 +71,12 @@ class JobFingerprinter:
             return CodeFingerprint({}, [f"the code cannot be inspected ({type(error).__name__})"], (), False)
 
     def class_names(self) -> list[str]:
-        """Return a name for each of the snapshot's classes that identifies it in other runs of the job."""
+        """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
+
+        It includes the fields of a dataclass or named tuple, because shuffle rows store them by position.
+        """
         classes = self.snapshot.classes
-        names = [f"{kind.__module__}.{kind.__qualname__}" for kind in classes]
+        names = [f"{kind.__module__}.{kind.__qualname__}{_field_names(kind) or ''}" for kind in classes]
         counts, seen = Counter(names), Counter[str]()
         for number, kind in enumerate(classes):
             if counts[names[number]] > 1:
@@ -97,6 +100,10 @@ class JobFingerprinter:
         if name not in self._packages:
             self._packages[name] = _package_digest(name)
         return self._packages[name]
+
+
+def _field_names(kind: type) -> list[str]:
+    return list(getattr(kind, "_fields" if issubclass(kind, tuple) else "__dataclass_fields__", ()))
 
 
 # --- top-level statements --------------------------------------------------------------------------------------------

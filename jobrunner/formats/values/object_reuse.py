@@ -100,14 +100,17 @@ def copy_pair_if_mutable(pair: Any) -> Any:
 
 def is_large(item: Any) -> bool:
     """Return True if an item, or a pair's key or value, is so large that a chunk of them would take many megabytes."""
-    if type(item) is tuple and len(item) == 2:
-        return _size(item[0]) > _LARGE_BYTES or _size(item[1]) > _LARGE_BYTES
-    return _size(item) > _LARGE_BYTES
+    return item_bytes(item) > _LARGE_BYTES
+
+
+def item_bytes(item: Any) -> int:
+    """Estimate the memory of an item, or of the larger part of a pair."""
+    return max(map(_size, item)) if type(item) is tuple and len(item) == 2 else _size(item)
 
 
 def _size(value: Any) -> int:
     """Return the size of a value in bytes. That of a tuple, or of a short list or dict, is the size of its items."""
     kind = type(value)
     if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_ITEMS):
-        return sum(map(getsizeof, value.values() if kind is dict else value))
+        return sum(map(getsizeof, (*value, *value.values()) if kind is dict else value))
     return getsizeof(value)

@@ -30,6 +30,7 @@ from jobrunner.formats.values.object_reuse import (
     describe_non_pair,
     is_immutable,
     is_large,
+    item_bytes,
 )
 from jobrunner.functions.keys import DECODABLE, encode_joined, encode_keys, joined_keys, normalize_key
 from jobrunner.functions.pickling import NO_LAYOUT, Layout, RowPickler, layouts, load_rows
@@ -58,6 +59,7 @@ CHUNK = 4_000  # Pairs per chunk, sized to fit in the CPU cache.
 ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.
 _INT64_END = 1 << 63
 _CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
+_CHUNK_BYTES_MIN = 1 << 20  # The objects of a chunk may take this much memory, however small the buffer is.
 _LONG_STEP = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
@@ -190,7 +192,7 @@ class _Chunk:
         self._first = value
         self._scalars: list[Any] = []
         self._captured = None if type(value) is not tuple and is_immutable(value) else CapturedValues()
-        self._reducer, self._bytes_max = reducer, bytes_max
+        self._reducer, self._bytes_max, self._estimate = reducer, bytes_max, 0
 
     def read(self, pairs: Iterator[Any]) -> None:
         """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
@@ -244,9 +246,18 @@ class _Chunk:
     @property
     def is_large(self) -> bool:
         """True if the pickles have reached their limit, or if the last pair suggests that more would be too large."""
+        return (self._captured is not None and self._captured.bytes > self._bytes_max) or is_large(self._last)
+
+    def has_room(self, count: int) -> bool:
+        """Account for the last `count` pairs as if all were like the last one. Return True if more of them fit."""
+        self._estimate += count * item_bytes(self._last)
+        return self._estimate <= max(self._bytes_max, _CHUNK_BYTES_MIN) and not self.is_large
+
+    @property
+    def _last(self) -> Any:
         if self._captured is not None:
-            return self._captured.bytes > self._bytes_max or is_large((self.keys[-1], self._captured.snapshots[-1]))
-        return is_large(self.keys[-1] if self.are_counts else (self.keys[-1], self._scalars[-1]))
+            return self.keys[-1], self._captured.snapshots[-1]
+        return self.keys[-1] if self.are_counts else (self.keys[-1], self._scalars[-1])
 
     def values(self) -> Any:
         """Return the value column. Raises BadValue."""
@@ -300,10 +311,11 @@ class PairBuffer:
             return 0, False
         chunk = _Chunk(first[0], self._reducer, self._bytes_max // 4)
         chunk.read(iter(first))
-        wanted = 1
-        while len(chunk.keys) == wanted < self._chunk_rows and not chunk.is_large:
-            wanted = min(wanted + chunk.step, self._chunk_rows)
-            chunk.read(islice(source, wanted - len(chunk.keys)))
+        wanted = step = 1
+        while len(chunk.keys) == wanted < self._chunk_rows and chunk.has_room(step):
+            step = min(chunk.step, self._chunk_rows - wanted)
+            wanted += step
+            chunk.read(islice(source, step))
         self._keys.add(chunk.keys, are_strings=chunk.are_counts)
         self._add_values(chunk.values())
         return len(chunk.keys), chunk.is_large

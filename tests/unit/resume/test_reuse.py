@@ -1,12 +1,15 @@
 """What a resumed run reuses. `Project.resume` also compares each result with that of a fresh run."""
 
+import dataclasses
 import gzip
 import io
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from jobrunner.api.shipping.stage_fingerprint import JobFingerprinter
 from jobrunner.errors import CorruptData, SpecError
 from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
@@ -186,6 +189,16 @@ def test_rows_keep_their_classes_when_the_reducer_gains_or_loses_one(project: Pr
     project.edit(f"    {before or 'pass'}\n", f"    {after or 'pass'}\n")
     project.write("in/1a.txt", "a 100\n")
     assert project.resume().reused == ALL_MAPS
+
+
+def test_class_is_identified_by_its_fields_too() -> None:
+    """Rows store fields by position, so they must not be loaded into a class whose fields were reordered."""
+
+    def names(fields: str) -> list[str]:
+        kind = dataclasses.make_dataclass("Row", fields.split())
+        return JobFingerprinter.class_names(SimpleNamespace(snapshot=SimpleNamespace(classes=[kind])))
+
+    assert names("x y") == names("x y") != names("y x")
 
 
 @pytest.mark.parametrize("reduce", [True, False])

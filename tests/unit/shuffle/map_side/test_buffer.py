@@ -4,9 +4,10 @@ import copy
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pytest
@@ -147,13 +148,17 @@ class Forgetful(Plain):
         return {"first": self.first, "second": "forgotten"}
 
 
+class Moment(datetime):
+    pass
+
+
 RECORDS = [Plain, Frozen, Slotted, Doubling, Forgetful, Named]
 CONTAINERS = [lambda *items: items, lambda *items: list(items), lambda first, second: {"a": first, 2: second}]
 
 
 @pytest.fixture
 def registered() -> Iterator[None]:
-    register_classes(RECORDS)
+    register_classes([*RECORDS, Moment])
     yield
     register_classes([])
 
@@ -190,3 +195,26 @@ def test_flat_and_nested_values_are_captured_like_deep_copies(is_grouped: bool) 
     else:
         found = [value for _, value in read(pairs())]
     assert list(map(state_of, found)) == expected
+
+
+@pytest.mark.usefixtures("registered")
+def test_times_in_the_repeated_hour_keep_their_fold() -> None:
+    zone = ZoneInfo("America/New_York")
+    second = datetime(2023, 11, 5, 6, 30, tzinfo=UTC).astimezone(zone)
+    assert second.fold == 1
+    own = Moment(2023, 11, 5, 1, 30, tzinfo=zone, fold=1)
+    pairs = [(second, value) for value in (second, [second], [[second]], second.timetz(), own, Plain(second))]
+    assert repr(read(pairs)) == repr(pairs)
+
+
+@pytest.mark.parametrize("large", [{"k" * 70_000: 1}, ["v" * 20_000], ("v" * 20_000,), "v" * 20_000], ids=range(4))
+def test_chunk_ends_early_when_flat_values_grow(large: Any) -> None:
+    buffer, small = PairBuffer(1 << 20), iter([("key", [1])] * 10_000)
+    while buffer.fill(small):
+        pass
+    assert buffer.fill(iter([("key", large)] * 1_000)) <= 101
+
+
+def test_row_does_not_depend_on_a_neighbor_that_contains_the_separator() -> None:
+    pickler = RowPickler()
+    assert pickler.dump_immutable([("a",), (_SEPARATOR,)])[0] == pickler.dump_immutable([("a",)])[0]
