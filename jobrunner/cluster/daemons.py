@@ -23,12 +23,12 @@ from jobrunner.cluster.directory import (
     prepare_joining,
     set_aside,
 )
+from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
 from jobrunner.gc_pause import gc_paused
 from jobrunner.host import ui_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
-from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.spec.load import override_section
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import read_settings
@@ -235,8 +235,8 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
             make_directory(directory, directory.master(master_id))
             return True
     with gc_paused():
+        from jobrunner.consensus.core.admission import Admission
         from jobrunner.master.group.bootstrap import wait_admission
-        from jobrunner.raft.core.admission import Admission
 
     address = master_address(directory.master(master_id), settings)
     admission = run_loop(wait_admission(_master_config(directory, master_id), None, address.host, address.port))
@@ -257,10 +257,10 @@ def _is_unused(directory: ClusterDir, master_id: int) -> bool:
     Such a directory does not prove that the master is new: an operator may have copied it again after a disk loss.
     """
     with gc_paused():
-        from jobrunner.master.config import raft_settings
-        from jobrunner.raft.storage.store import is_unused
+        from jobrunner.consensus.storage.store import is_unused
+        from jobrunner.master.config import consensus_settings
 
-    return is_unused(str(directory.path / f"master-{master_id}"), raft_settings(directory.settings()))
+    return is_unused(str(directory.path / f"master-{master_id}"), consensus_settings(directory.settings()))
 
 
 def run_worker(config: Path, number: int | None, options: Mapping[str, str | int | None]) -> int:

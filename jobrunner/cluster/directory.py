@@ -20,13 +20,13 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.files import write_atomically
 from jobrunner.host import default_slots, is_loopback, ui_address
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.messages import Member
-from jobrunner.raft.core.snapshot import Snapshot
-from jobrunner.raft.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings

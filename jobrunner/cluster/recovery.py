@@ -17,18 +17,18 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
+from jobrunner.consensus.core.membership import Membership
+from jobrunner.consensus.core.messages import Configuration
+from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.consensus.storage.store import LogSummary, inspect_log, replay
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError
 from jobrunner.ids import MemberId
 from jobrunner.master.apply.state_machine import apply_entry
-from jobrunner.master.config import raft_settings
+from jobrunner.master.config import consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, reset_for_new_group, state_of
 from jobrunner.master.state.commands import StopMaster, decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.raft.core.membership import Membership
-from jobrunner.raft.core.messages import Configuration
-from jobrunner.raft.core.snapshot import Snapshot
-from jobrunner.raft.storage.store import LogSummary, inspect_log, replay
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.worker.directory import adopt_directory
@@ -149,7 +149,7 @@ class Recovery:
 
     def _replay(self) -> _Replayed:
         replayed = _Replayed()
-        replay(str(self.best.path), raft_settings(self.settings), restore=replayed.restore, apply=replayed.apply)
+        replay(str(self.best.path), consensus_settings(self.settings), restore=replayed.restore, apply=replayed.apply)
         return replayed
 
 
@@ -217,7 +217,7 @@ def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
             stops.append(command)
 
     try:
-        log = inspect_log(str(path), raft_settings(cluster.settings()), check)
+        log = inspect_log(str(path), consensus_settings(cluster.settings()), check)
         member = MemberId(cluster.master(master_id).member)
         if log.identity.member != member:
             raise CorruptData(f"{path} belongs to member {log.identity.member}, not {member}")

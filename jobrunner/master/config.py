@@ -4,12 +4,12 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.interfaces import RaftSettings
 from jobrunner.spec.settings import Settings
 
 _SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_chunk_bytes")
-_AROUND_BYTES = 1024  # Size of a Raft message, excluding its entries or snapshot chunk.
+_AROUND_BYTES = 1024  # Size of a consensus message, excluding its entries or snapshot chunk.
 
 
 class MasterConfig(msgspec.Struct, frozen=True):
@@ -30,11 +30,12 @@ class MasterConfig(msgspec.Struct, frozen=True):
         return self.members[self.member][1]
 
 
-def raft_settings(settings: Settings) -> RaftSettings:
-    """Return the Raft settings, with sizes clamped so that every message fits in a frame.
+def consensus_settings(settings: Settings) -> ConsensusSettings:
+    """Return the consensus settings, with sizes clamped so that every message fits in a frame.
 
     An oversized message would crash every leader in turn.
     """
     section, most = settings.raft, settings.limits.frame_bytes_max - _AROUND_BYTES
-    values = {name: getattr(section, name) for name in RaftSettings.__struct_fields__}
-    return RaftSettings(**values | {name: min(values[name], most) for name in _SENT})
+    values = {name: getattr(section, name) for name in ConsensusSettings.__struct_fields__ if hasattr(section, name)}
+    values |= {name: min(values[name], most) for name in _SENT}
+    return ConsensusSettings(**values)

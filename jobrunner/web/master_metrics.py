@@ -9,13 +9,13 @@ from types import MappingProxyType
 from prometheus_client.core import Metric
 
 from jobrunner.clock import DurationCounts
+from jobrunner.consensus.core.interfaces import RoleName
 from jobrunner.errors import NotLeader
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.service.server import MasterParts
 from jobrunner.master.state.model import EndedTotals, MasterState, NameTotals
 from jobrunner.master.state.tasks import COMMIT_KINDS
 from jobrunner.protocol.client import JobState
-from jobrunner.raft.core.interfaces import RoleName
 from jobrunner.web.events import STREAMS
 from jobrunner.web.metrics import build_info, counter, durations, gauge, histogram
 

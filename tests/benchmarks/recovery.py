@@ -21,9 +21,9 @@ from pathlib import Path
 from jobrunner import Count, Job, param, task
 from jobrunner.api.handle import JobHandle
 from jobrunner.cluster.directory import Daemon
+from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.ids import Epoch, JobId
 from jobrunner.master.state.commands import Assign, decode_entry
-from jobrunner.raft.core.messages import EntryKind
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import committed_entries
 

@@ -15,12 +15,12 @@ from hashlib import sha256
 from jobrunner.master.state.commands import LEVEL
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
-from tests.simulation.raft.world import MS, RaftWorld
+from tests.simulation.consensus.world import MS, ConsensusWorld
 
 
-def play_raft(seed: int) -> RaftWorld:
+def play_raft(seed: int) -> ConsensusWorld:
     """Simulate a Raft group under faults, then check that it makes progress."""
-    world = RaftWorld(seed)
+    world = ConsensusWorld(seed)
     world.play(2_000 * MS)
     world.settle()
     return world
@@ -50,7 +50,7 @@ def play_notifications(seed: int) -> ControlWorld:
     return play_control(seed, notices=True)
 
 
-def play_seeds(play: Callable[[int], RaftWorld], seeds: range) -> Counter[str]:
+def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range) -> Counter[str]:
     """Run each seed and return the total event counts. A failure reports its seed and how to reproduce it."""
     marks: Counter[str] = Counter()
     logging.disable(logging.WARNING)  # Stores log a warning for every torn record that they repair.
@@ -66,7 +66,7 @@ def play_seeds(play: Callable[[int], RaftWorld], seeds: range) -> Counter[str]:
     return marks
 
 
-def digest(world: RaftWorld) -> str:
+def digest(world: ConsensusWorld) -> str:
     machines = [(node.member, node.chain, sorted(node.keys.items())) for node in world.nodes.values()]
     states = [state_bytes(node.state) for node in world.masters] if isinstance(world, ControlWorld) else []
     seen = (world.trace, sorted(world.marks.items()), machines, states, world.now_us, world.rng.random())

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.simulation.cluster.team_day import TeamDay
-from tests.simulation.raft.world import RaftWorld
+from tests.simulation.consensus.world import ConsensusWorld
 from tests.simulation.traces import play_control, play_raft, play_seeds
 
 FIRST = 2001  # tests/simulation uses seeds starting at 1.
@@ -16,7 +16,7 @@ FIRST = 2001  # tests/simulation uses seeds starting at 1.
 
 @pytest.mark.timeout(1800)  # CPU-bound: 30 seconds, or many minutes on a busy machine.
 @pytest.mark.parametrize(("play", "seeds"), [(play_raft, 200), (play_control, 10)], ids=["raft", "control"])
-def test_invariants_hold_under_random_faults(play: Callable[[int], RaftWorld], seeds: int) -> None:
+def test_invariants_hold_under_random_faults(play: Callable[[int], ConsensusWorld], seeds: int) -> None:
     """Despite lost messages, disk failures, crashes and clock jumps, the state stays correct and every job finishes."""
     play_seeds(play, range(FIRST, FIRST + seeds))
 

@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from jobrunner.commit.reader import verify_output
+from jobrunner.consensus.core.messages import Entry, EntryKind
+from jobrunner.consensus.storage.segment import decode_header, read_frames
 from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.state.commands import decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.client import JobState, JobStatus
-from jobrunner.raft.core.messages import Entry, EntryKind
-from jobrunner.raft.storage.segment import decode_header, read_frames
 from jobrunner.testing.local import LocalCluster
 
 # Timeouts are short enough to wait out a lease, but long enough for a machine that is busy with other tests. Each file

@@ -6,10 +6,10 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.failpoints import NAMES
 from jobrunner.master.state.commands import AnyCommand, decode_entry
 from jobrunner.protocol.client import JobState
-from jobrunner.raft.core.messages import EntryKind
 from jobrunner.system import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import committed_entries

@@ -7,15 +7,15 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.messages import Entry, EntryKind, Member
+from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.files import Files, RealFiles
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.interfaces import RaftSettings
-from jobrunner.raft.core.messages import Entry, EntryKind, Member
-from jobrunner.raft.core.ready import HardState, Save
-from jobrunner.raft.storage.store import Store, init_store
 from tests.support.faulty_files import FaultyDisk, FaultyFiles
 
-SETTINGS = RaftSettings(segment_bytes_max=1 << 20)
+SETTINGS = ConsensusSettings(segment_bytes_max=1 << 20)
 SMALL = replace(SETTINGS, segment_bytes_max=200)
 MEMBER = MemberId("a" * 32)
 MEMBERS = (Member(MEMBER, 1, "h1:1"), Member(MemberId("b" * 32), 2, "h2:1"))
@@ -43,7 +43,7 @@ class Disk:
     def init(self) -> None:
         init_store(self.directory, cluster_id="c", member=MEMBER, master_id=1, members=MEMBERS, files=self.files)
 
-    def open(self, settings: RaftSettings = SETTINGS) -> Store:
+    def open(self, settings: ConsensusSettings = SETTINGS) -> Store:
         return Store.open(self.directory, settings, self.files)
 
     def path(self, number: int) -> str:
@@ -61,14 +61,14 @@ class Disk:
         file.sync()
         file.close()
 
-    def write(self, *saves: Save, settings: RaftSettings = SETTINGS) -> None:
+    def write(self, *saves: Save, settings: ConsensusSettings = SETTINGS) -> None:
         store = self.open(settings)
         for one in saves:
             store.write(one)
             store.sync()
         store.close()
 
-    def reopen(self, settings: RaftSettings = SETTINGS) -> tuple[list[Entry], HardState]:
+    def reopen(self, settings: ConsensusSettings = SETTINGS) -> tuple[list[Entry], HardState]:
         store = self.open(settings)
         try:
             return contents(store), store.state

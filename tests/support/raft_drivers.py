@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from jobrunner.clock import SystemClock
+from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
+from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.driver import Driver
+from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.interfaces import RaftSettings, RoleName
-from jobrunner.raft.core.messages import Member
-from jobrunner.raft.driver import Driver
-from jobrunner.raft.storage.store import Store, init_store
+from jobrunner.raft.engine import RaftEngine
 
-SETTINGS = RaftSettings(heartbeat_ms=20, election_ms=150)
+SETTINGS = ConsensusSettings(heartbeat_ms=20, election_ms=150)
 DEADLINE_SECONDS = 60.0
 T = TypeVar("T")
 
@@ -52,7 +53,7 @@ class Counter:
 class Group:
     """Members by id, and the links between them."""
 
-    def __init__(self, directory: Path, count: int, settings: RaftSettings = SETTINGS) -> None:
+    def __init__(self, directory: Path, count: int, settings: ConsensusSettings = SETTINGS) -> None:
         self.settings = settings
         self.members = tuple(
             Member(MemberId(f"m{master_id}"), master_id, f"h{master_id}:1") for master_id in range(1, count + 1)
@@ -75,6 +76,7 @@ class Group:
         store = store or Store.open(str(self.directory / member), self.settings)
         machine = self.machines[member] = Counter()
         driver = self.drivers[member] = Driver(
+            protocol=RaftEngine,
             store=store, machine=machine, transport=Link(self, member), settings=self.settings, clock=SystemClock(),
             rng=random.Random(member), on_fatal=self.fatal.append,
         )  # fmt: skip
@@ -138,7 +140,7 @@ def play(
     directory: Path,
     count: int,
     body: Callable[[Group], Coroutine[Any, Any, None]],
-    settings: RaftSettings = SETTINGS,
+    settings: ConsensusSettings = SETTINGS,
 ) -> None:
     """Run `body` on a started group, then stop the remaining members."""
 

@@ -7,17 +7,19 @@ plain values, so a member can be restarted from exactly that state.
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from jobrunner.consensus.core.engine import Engine
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.log import Log
+from jobrunner.consensus.core.membership import Change
+from jobrunner.consensus.core.messages import Entry, EntryKind, Member, Message, first_entry
+from jobrunner.consensus.core.ready import HardState, Save, Send
+from jobrunner.consensus.core.roles import Follower, Leader
+from jobrunner.consensus.core.snapshot import Snapshot, encode_head
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.engine import Engine
-from jobrunner.raft.core.interfaces import RaftSettings
-from jobrunner.raft.core.log import Log
-from jobrunner.raft.core.membership import Change
-from jobrunner.raft.core.messages import Entry, EntryKind, Member, Message, first_entry
-from jobrunner.raft.core.ready import HardState, Save, Send
-from jobrunner.raft.core.roles import Candidate, Follower, Leader, PreCandidate
-from jobrunner.raft.core.snapshot import Snapshot, encode_head
+from jobrunner.raft.engine import RaftEngine
+from jobrunner.raft.state import Candidate, PreCandidate
 
-SETTINGS = RaftSettings(heartbeat_ms=50, election_ms=500, sync_hang_ms=5_000)
+SETTINGS = ConsensusSettings(heartbeat_ms=50, election_ms=500, sync_hang_ms=5_000)
 
 
 class MinimumRandom:
@@ -61,7 +63,7 @@ class Disk:
             self.entries += save.entries
 
 
-def load_log(entries: list[Entry], settings: RaftSettings = SETTINGS) -> Log:
+def load_log(entries: list[Entry], settings: ConsensusSettings = SETTINGS) -> Log:
     """Return a log that lazily reads its older entries from `entries`."""
 
     def read_older(first: int, last: int, bytes_max: int) -> list[Entry]:
@@ -83,7 +85,7 @@ def entries_of_terms(members: tuple[Member, ...], terms: list[int]) -> list[Entr
 @dataclass
 class RaftGroup:
     count: int
-    settings: RaftSettings = SETTINGS
+    settings: ConsensusSettings = SETTINGS
     disks: dict[MemberId, Disk] = field(default_factory=dict)
     engines: dict[MemberId, Engine] = field(default_factory=dict)
     network: list[InFlight] = field(default_factory=list)
@@ -121,7 +123,7 @@ class RaftGroup:
         self.saving.pop(member, None)
         self.network = [sent for sent in self.network if sent.to != member]
         log = load_log(list(disk.entries), self.settings)
-        engine = Engine(member=member, log=log, state=disk.state, settings=self.settings, rng=MinimumRandom())
+        engine = RaftEngine(member=member, log=log, state=disk.state, settings=self.settings, rng=MinimumRandom())
         self.engines[member] = engine
         self._seen[member] = (describe_role(engine), engine.commit_index)
         return engine

@@ -20,11 +20,11 @@ Inspired by testdata/ and rafttest/ in etcd-io/raft.
 
 from msgspec.structs import replace
 
+from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
+from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.core.ready import HardState
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import MemberId
-from jobrunner.raft.core.membership import AddLearner, Promote, Remove
-from jobrunner.raft.core.messages import Member
-from jobrunner.raft.core.ready import HardState
 from tests.support.raft_group import SETTINGS, InFlight, RaftGroup, describe_role
 
 

@@ -41,9 +41,9 @@ from jobrunner.cluster.directory import (
     write_private,
 )
 from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
+from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
 from jobrunner.host import is_loopback
-from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings

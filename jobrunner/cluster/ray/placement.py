@@ -12,8 +12,8 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, home_of
 from jobrunner.cluster.ray.head import draining_nodes, first_line, import_ray
+from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.raft.storage.store import MEMBER_FILE
 from jobrunner.spec.settings import RaySection
 
 _CALL_TIMEOUT_S = 60.0  # Timeout for calls to a placed actor.

@@ -1,4 +1,4 @@
-"""Startup admission: a master queries its peers to learn whether it may vote. See raft/core/admission.py for the rules.
+"""Startup admission: a master asks its peers whether it may vote. The rules are in consensus/core/admission.py.
 
     GET /testimony/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
 
@@ -19,13 +19,13 @@ from socket import socket
 import msgspec
 from aiohttp import web
 
+from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
+from jobrunner.consensus.driver import Driver
+from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, Store
 from jobrunner.errors import CorruptData, JobrunnerError
 from jobrunner.files import RealFiles, write_atomically
 from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
-from jobrunner.raft.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
-from jobrunner.raft.driver import Driver
-from jobrunner.raft.storage.store import BOOTSTRAP_FILE, Store
 from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session

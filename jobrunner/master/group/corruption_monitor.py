@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from jobrunner.consensus.core.messages import Member
 from jobrunner.errors import JobrunnerError, StorageFailed
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import MemberId
@@ -20,7 +21,6 @@ from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, 
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import VERSION
-from jobrunner.raft.core.messages import Member
 
 logger = logging.getLogger(__name__)
 

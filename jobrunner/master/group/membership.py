@@ -11,6 +11,9 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.consensus.core.interfaces import FollowerStatus
+from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.driver import Driver
 from jobrunner.errors import (
     CorruptData,
     JobrunnerError,
@@ -26,9 +29,6 @@ from jobrunner.master.group.peers import master_list
 from jobrunner.master.state.commands import RecordEvent
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.raft.core.interfaces import FollowerStatus
-from jobrunner.raft.core.messages import Member
-from jobrunner.raft.driver import Driver
 from jobrunner.rpc.client import MasterClient
 
 logger = logging.getLogger(__name__)

@@ -17,6 +17,9 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.clock import SystemClock
+from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.driver import Driver, complete_future
+from jobrunner.consensus.storage.store import Store
 from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, SpecError
 from jobrunner.failpoints import failpoint
 from jobrunner.host import same_pid_space
@@ -24,7 +27,7 @@ from jobrunner.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.locks.limits import limits_of
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply.state_machine import apply_entry
-from jobrunner.master.config import MasterConfig, raft_settings
+from jobrunner.master.config import MasterConfig, consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
 from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
 from jobrunner.master.group.bootstrap import PeerStatusHandler, check_no_lost_state
@@ -69,9 +72,7 @@ from jobrunner.protocol.worker import (
     Start,
     WorkerHeartbeat,
 )
-from jobrunner.raft.core.messages import Member
-from jobrunner.raft.driver import Driver, complete_future
-from jobrunner.raft.storage.store import Store
+from jobrunner.raft.engine import RaftEngine
 from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Connection, Respond
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
@@ -195,9 +196,9 @@ class MasterServer:
         )  # fmt: skip
         self._server.add_get("/state-hash/{index}", self._corruption.handle)
         self._driver = Driver(
-            store=store, machine=_Machine(self), transport=self._links, settings=raft_settings(config.settings),
-            clock=self._clock, rng=random.Random(), on_fatal=self._fatal, on_members=self._roster.on_members,
-            on_completed=self._server.outbox.flush,
+            protocol=RaftEngine, store=store, machine=_Machine(self), transport=self._links,
+            settings=consensus_settings(config.settings), clock=self._clock, rng=random.Random(), on_fatal=self._fatal,
+            on_members=self._roster.on_members, on_completed=self._server.outbox.flush,
         )  # fmt: skip
         self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).handle)
         self.membership = GroupMembership(
@@ -623,7 +624,7 @@ async def serve_master(
 
     Raises SpecError, CorruptData, LogTooNew or StorageFailed if the master cannot start.
     """
-    store = Store.open(str(config.directory), raft_settings(config.settings))
+    store = Store.open(str(config.directory), consensus_settings(config.settings))
     try:
         await check_no_lost_state(config, store)
     except CorruptData:

@@ -318,7 +318,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
 def logged_since(log: Path, before: int) -> list[str]:
     """Return a master's log lines after offset `before`, except those about routine snapshots."""
     lines = log.read_text()[before:].splitlines()
-    return [line for line in lines if line and " INFO jobrunner.raft.driver: " not in line]
+    return [line for line in lines if line and " INFO jobrunner.consensus.driver: " not in line]
 
 
 def resident_bytes(pid: int) -> int:

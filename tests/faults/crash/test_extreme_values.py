@@ -16,14 +16,14 @@ import msgspec
 import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.messages import Entry, EntryKind, Member
+from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import MemberId
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.protocol.client import JobState, JobStatus, TransferLeadership
-from jobrunner.raft.core.interfaces import RaftSettings
-from jobrunner.raft.core.messages import Entry, EntryKind, Member
-from jobrunner.raft.core.ready import HardState, Save
-from jobrunner.raft.storage.store import Store, init_store
 from jobrunner.testing.local import LocalCluster
 from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
@@ -44,7 +44,7 @@ def install_old_log(cluster: LocalCluster) -> None:
         path = str(cluster.directory / f"master-{one.master_id}")
         shutil.rmtree(path)
         init_store(path, cluster_id=cluster.cluster.cluster_id, member=one.id, master_id=one.master_id, members=members)
-        store = Store.open(path, RaftSettings())
+        store = Store.open(path, ConsensusSettings())
         store.write(Save(HardState(entries[-1].term, None, entries[-1].index), entries))
         store.sync()
         store.close()

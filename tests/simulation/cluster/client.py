@@ -36,7 +36,7 @@ from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, Spli
 from jobrunner.spec.plan_values import DataHost
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 from tests.support.stage_graphs import GRAPHS
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ together can mask bugs. Source: Groce et al., Swarm testing, ISSTA 2012.
 from dataclasses import dataclass, fields, replace
 from random import Random
 
-from jobrunner.raft.core.interfaces import RaftSettings
+from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.spec.settings import (
     LimitsSection,
     LocksSection,
@@ -17,7 +17,7 @@ from jobrunner.spec.settings import (
     SharingSection,
     WorkerSection,
 )
-from tests.simulation.raft.world import MS, Faults
+from tests.simulation.consensus.world import MS, Faults
 
 
 @dataclass(frozen=True)
@@ -125,8 +125,8 @@ TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}  # Each job can be assigned as a 
 BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More concurrent jobs than are set up.
 
 
-def draw_raft(rng: Random) -> RaftSettings:
-    return RaftSettings(
+def draw_raft(rng: Random) -> ConsensusSettings:
+    return ConsensusSettings(
         heartbeat_ms=rng.choice((25, 50)), election_ms=rng.choice((150, 250)),
         append_bytes_max=rng.choice((400, 65_536)), bulk_bytes_max=20_000, inflight_max=rng.choice((1, 8, 64)),
         proposals_bytes_max=rng.choice((5_000, 1_000_000)), segment_bytes_max=rng.choice((1_000, 16_000_000)),

@@ -33,7 +33,7 @@ from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.client import EdgeKind, JobState, JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
-from tests.simulation.raft.history import Broken
+from tests.simulation.consensus.history import Broken
 from tests.support.master_invariants import check_state
 
 if TYPE_CHECKING:

@@ -24,8 +24,8 @@ from jobrunner.spec.plan_values import CommitPlan, OutputPlan
 from jobrunner.spec.settings import OutputSection
 from tests.simulation.cluster.faults import ControlFaults
 from tests.simulation.cluster.outputs import Outputs
-from tests.simulation.raft.history import Broken
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.history import Broken
+from tests.simulation.consensus.world import MS
 from tests.support.commit_disk import CommitDisk, Node
 
 if TYPE_CHECKING:

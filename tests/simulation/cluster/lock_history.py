@@ -17,7 +17,7 @@ from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, 
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views.jobs import reword
 from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, Keys, KeyValue
-from tests.simulation.raft.history import Broken
+from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.lock_user import Held, LockUser

@@ -19,7 +19,7 @@ from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeptAlive, Keys, Rea
 from jobrunner.spec.settings import LocksSection, Settings
 from tests.simulation.cluster.faults import ControlFaults, Load
 from tests.simulation.cluster.mutants import Mutant, Patch, Profile
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 MASTERS = Profile(
     ControlFaults(

@@ -42,7 +42,7 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.protocol.messages import LeaderChanged
 from tests.simulation.cluster.network import Actor, Caller
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld

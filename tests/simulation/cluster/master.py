@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from jobrunner.consensus.core.messages import Entry
 from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, StorageFailed, Unknown
 from jobrunner.ids import Epoch, MemberId
 from jobrunner.locks.limits import limits_of
@@ -38,10 +39,9 @@ from jobrunner.protocol.client import MemberInfo
 from jobrunner.protocol.locks import KeepAlive
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
-from jobrunner.raft.core.messages import Entry
 from jobrunner.spec.settings import Settings, WorkerSection
 from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode
-from tests.simulation.raft.world import MS, Node
+from tests.simulation.consensus.world import MS, Node
 from tests.support.faulty_files import SECTOR
 
 if TYPE_CHECKING:

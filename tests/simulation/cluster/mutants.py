@@ -36,7 +36,7 @@ from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
 from tests.simulation.cluster.faults import BUSY, TINY, ControlFaults, Load
 from tests.simulation.cluster.world import ControlWorld
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 Patch = pytest.MonkeyPatch
 

@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.errors import JobrunnerError, NotLeader, Unavailable
 from jobrunner.protocol.messages import message_decoder
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld

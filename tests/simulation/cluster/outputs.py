@@ -9,7 +9,7 @@ from collections.abc import Callable
 from jobrunner.ids import AttemptId, JobId, Token
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.worker import Winners
-from tests.simulation.raft.history import Broken
+from tests.simulation.consensus.history import Broken
 
 Parts = tuple[tuple[int, int], ...]  # (partition, token) of each winner.
 

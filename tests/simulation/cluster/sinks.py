@@ -9,7 +9,7 @@ from jobrunner.errors import JobrunnerError
 from jobrunner.ids import JobId
 from jobrunner.master.state.commands import RecordNotification
 from jobrunner.spec.settings import NotificationEvent
-from tests.simulation.raft.history import Broken
+from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.master import Master

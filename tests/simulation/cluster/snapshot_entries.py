@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from random import Random
 
+from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import ClientId, Epoch, Token
 from jobrunner.locks.limits import LockLimits
@@ -22,7 +23,6 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import Acquire, Delete, Put, Release, Transact
-from jobrunner.raft.core.messages import EntryKind
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
 
 

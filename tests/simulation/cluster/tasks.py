@@ -29,7 +29,7 @@ from jobrunner.protocol.worker import (
     combine_digests,
 )
 from jobrunner.spec.column_types import merge_schemas
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.outputs import Outputs

@@ -6,7 +6,7 @@ import msgspec
 
 from jobrunner.protocol.cluster import Draining, DrainWorker
 from tests.simulation.cluster.world import ControlWorld
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 SEEDS = range(1, 9)
 WORKERS_MAX = 6

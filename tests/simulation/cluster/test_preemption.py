@@ -11,8 +11,8 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.spec.settings import LimitsSection, SharingSection
 from tests.simulation.cluster.faults import Load, draw_settings
 from tests.simulation.cluster.world import ControlWorld
-from tests.simulation.raft.history import Broken
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.history import Broken
+from tests.simulation.consensus.world import MS
 
 SEEDS = range(1, 7)
 CROWD = Load(jobs=(5, 7), maps=(1, 4, 8), reduces=(0, 2, 4), outputs=1_000, users=(0, 0))

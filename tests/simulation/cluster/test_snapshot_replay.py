@@ -10,15 +10,15 @@ from random import Random
 
 import pytest
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.messages import Entry, EntryKind, Member
+from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.ids import MemberId
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
-from jobrunner.raft.core.interfaces import RaftSettings
-from jobrunner.raft.core.messages import Entry, EntryKind, Member
-from jobrunner.raft.core.ready import HardState, Save
-from jobrunner.raft.storage.store import Store, init_store
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
 from tests.support.master_invariants import check_state
@@ -83,7 +83,7 @@ def write_fixture(fixture: Path) -> None:
     shutil.rmtree(fixture, ignore_errors=True)
     member = MemberId("m1")
     members = (Member(member, 0, "127.0.0.1:1"),)
-    settings = RaftSettings(segment_bytes_max=40_000)
+    settings = ConsensusSettings(segment_bytes_max=40_000)
     init_store(str(fixture), cluster_id="c", member=member, master_id=0, members=members)
     jobs = entries_of_jobs(3, level=LEVEL)  # This seed has stage graphs and named outputs.
     entries = [*jobs, *entries_of_locks(2, level=LEVEL, after=jobs)]
@@ -105,7 +105,7 @@ def test_old_log_and_snapshot_replay_to_recorded_state(fixture: Path, tmp_path: 
     """A version that cannot read older logs would lose the cluster's state on upgrade."""
     directory = tmp_path / "log"
     shutil.copytree(fixture, directory)
-    store = Store.open(str(directory), RaftSettings())
+    store = Store.open(str(directory), ConsensusSettings())
     last = store.log.last_index
     entries: list[Entry] = []
     while len(entries) < last:

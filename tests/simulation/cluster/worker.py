@@ -46,7 +46,7 @@ from jobrunner.worker.core.slots import PrefetchPolicy
 from tests.simulation.cluster.client import GIB
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.cluster.tasks import Run
-from tests.simulation.raft.world import MS
+from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld

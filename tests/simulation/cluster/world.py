@@ -4,8 +4,9 @@
                                                      └── Instruct ─────────────────────────────────────────►┘
     all over one network that drops, duplicates, delays, reorders and partitions
 
-`RaftWorld` provides time, the masters' network, crashes and pauses. This module adds workers, clients and their faults.
-Call `play_all`, then `finish`, which heals all faults: every job must then end and be cleaned up within a time bound.
+`ConsensusWorld` provides time, the masters' network, crashes and pauses. This module adds workers, clients and their
+faults. Call `play_all`, then `finish`, which heals all faults: every job must then end and be cleaned up within a time
+bound.
 """
 
 import dataclasses
@@ -30,8 +31,8 @@ from tests.simulation.cluster.network import Actor, Deliver
 from tests.simulation.cluster.outputs import Outputs
 from tests.simulation.cluster.sinks import SimSinks
 from tests.simulation.cluster.worker import SimWorker
-from tests.simulation.raft.history import Broken
-from tests.simulation.raft.world import MS, Node, RaftWorld
+from tests.simulation.consensus.history import Broken
+from tests.simulation.consensus.world import MS, ConsensusWorld, Node
 from tests.support.stage_graphs import GRAPHS
 
 PLAY_US = 4_000 * MS
@@ -39,7 +40,7 @@ BOUND_US = 20_000 * MS
 HOSTS_BOUND_US = 120_000 * MS  # Each deadly task kills several workers, which take up to a second to restart.
 
 
-class ControlWorld(RaftWorld):
+class ControlWorld(ConsensusWorld):
     node_class = Master
     nodes: dict[str, Master]  # type: ignore[assignment]
     attempt_timeout_s = 2.0

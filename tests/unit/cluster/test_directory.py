@@ -18,9 +18,9 @@ from jobrunner.cluster.directory import (
     locked,
 )
 from jobrunner.cluster.local import ignored_options
+from jobrunner.consensus.storage.store import read_identity
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.host import same_pid_space, this_host
-from jobrunner.raft.storage.store import read_identity
 from jobrunner.spec.settings import ClusterSection, RaftSection, Settings
 from jobrunner.system import process_alive, process_started
 

@@ -10,6 +10,11 @@ from typer.testing import CliRunner
 from jobrunner.cli.app import make_app
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.recovery import Recovery, restore_cluster
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.messages import Entry as LogEntry
+from jobrunner.consensus.core.messages import EntryKind
+from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.storage.store import Store, read_identity, replay
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.ids import ClientId, Epoch, MemberId
 from jobrunner.master.group.backup import state_of
@@ -23,11 +28,6 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.protocol.locks import Put, Transact
-from jobrunner.raft.core.interfaces import RaftSettings
-from jobrunner.raft.core.messages import Entry as LogEntry
-from jobrunner.raft.core.messages import EntryKind
-from jobrunner.raft.core.ready import HardState, Save
-from jobrunner.raft.storage.store import Store, read_identity, replay
 from jobrunner.spec.settings import ClusterSection, Settings
 from jobrunner.system import process_started
 from jobrunner.worker.directory import open_directory
@@ -58,7 +58,7 @@ def write_log(cluster: ClusterDir, master_id: int, *, keys: int, stops: str = ""
     commands += [RunOperation(ClientId(1), n + 1, 1, Transact([], [Put(f"key{n}", b"v")], [])) for n in range(keys)]
     if stops and keys == 3:
         commands.append(StopMaster(MemberId(stops), 4, "another hash"))
-    store = Store.open(str(cluster.path / f"master-{master_id}"), RaftSettings())
+    store = Store.open(str(cluster.path / f"master-{master_id}"), ConsensusSettings())
     for index, command in enumerate(commands, 2):
         data = encode_entry(CommandEntry(1, NOW_MS - 1000, Epoch(2), command))
         store.write(Save(HardState(2, None, 1), (LogEntry(index, 2, EntryKind.DATA, data),)))
@@ -69,7 +69,7 @@ def write_log(cluster: ClusterDir, master_id: int, *, keys: int, stops: str = ""
 def keys_of(path: Path) -> list[str]:
     """Return the keys in the initial state of the member at `path`."""
     found: list[bytes] = []
-    replay(str(path), RaftSettings(), restore=found.append, apply=lambda data: None)
+    replay(str(path), ConsensusSettings(), restore=found.append, apply=lambda data: None)
     return list(decode_state(found[0]).service.keys.items)
 
 
@@ -190,7 +190,7 @@ def test_workers_keep_uuid_and_blocks(tmp_path: Path) -> None:
 def test_recovery_is_rejected_while_cluster_is_running(tmp_path: Path) -> None:
     """Otherwise two groups would continue from the same log."""
     cluster = make(tmp_path / "c")
-    store = Store.open(str(cluster.path / "master-1"), RaftSettings())
+    store = Store.open(str(cluster.path / "master-1"), ConsensusSettings())
     with pytest.raises(SpecError, match="in use"):
         Recovery(cluster.path)
     store.close()

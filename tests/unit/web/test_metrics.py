@@ -11,11 +11,11 @@ from prometheus_client.openmetrics.exposition import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from jobrunner.clock import DurationCounts
+from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage, Members, RoleName
 from jobrunner.errors import NotLeader
 from jobrunner.ids import Epoch, JobId, MemberId
 from jobrunner.master.state.model import NAMES_MAX, EndedTotals
 from jobrunner.protocol.client import ClusterInfo, JobState, MasterInfo, WorkerInfo
-from jobrunner.raft.core.interfaces import Members, RaftStatus, RaftUsage, RoleName
 from jobrunner.spec.settings import ClusterSection, Settings, WebSection
 from jobrunner.web.authorization import Caller, WebRole
 from jobrunner.web.master_metrics import master_metrics
@@ -35,13 +35,13 @@ def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) 
             raise NotLeader("another leads", leader="")
         return cluster.leader
 
-    status = RaftStatus(
+    status = ConsensusStatus(
         RoleName.LEADER if leads else RoleName.FOLLOWER, Epoch(1), MemberId("a"), 7, 7, 7, Members(0, True)
     )
     times = DurationCounts()
     times.add(0.002)
     return SimpleNamespace(
-        driver=SimpleNamespace(status=lambda: status, usage=lambda: RaftUsage(3, 4096, times)),
+        driver=SimpleNamespace(status=lambda: status, usage=lambda: ConsensusUsage(3, 4096, times)),
         roster=SimpleNamespace(connected=lambda: {1: True, 2: False}),
         config=SimpleNamespace(settings=Settings(web=WebSection(metric_names_max=names_max))),
         master=SimpleNamespace(state=cluster.state, leading=leading, wall_ms=lambda: 10_000_000, suspects=set),

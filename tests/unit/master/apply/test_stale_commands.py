@@ -6,10 +6,25 @@ from typing import Any
 
 import pytest
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.membership import Membership
+from jobrunner.consensus.core.messages import (
+    ENTRY_OVERHEAD_BYTES,
+    Append,
+    Configuration,
+    Entry,
+    EntryKind,
+    Member,
+    SnapshotChunk,
+    encode_message,
+)
+from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import NotLeader, SessionEnded, UnknownJob
 from jobrunner.files import File, RealFiles
 from jobrunner.ids import AttemptId, Epoch, MemberId, SessionId, Token
-from jobrunner.master.config import raft_settings
+from jobrunner.master.config import consensus_settings
 from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
 from jobrunner.master.service.server import pass_failpoints
 from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
@@ -26,21 +41,6 @@ from jobrunner.protocol.worker import (
     Verdict,
     WorkerHeartbeat,
 )
-from jobrunner.raft.core.interfaces import RaftSettings
-from jobrunner.raft.core.membership import Membership
-from jobrunner.raft.core.messages import (
-    ENTRY_OVERHEAD_BYTES,
-    Append,
-    Configuration,
-    Entry,
-    EntryKind,
-    Member,
-    SnapshotChunk,
-    encode_message,
-)
-from jobrunner.raft.core.ready import HardState, Save
-from jobrunner.raft.core.snapshot import Snapshot
-from jobrunner.raft.storage.store import Store, init_store
 from jobrunner.rpc.channel import Channel
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
@@ -130,7 +130,7 @@ def test_single_unreachable_report_does_not_rerun_maps() -> None:
 )
 def test_peer_messages_fit_in_frame_under_any_settings(settings: Settings) -> None:
     """An oversized snapshot chunk or entry batch would crash each leader in turn."""
-    raft, high = raft_settings(settings), (1 << 53) - 1
+    raft, high = consensus_settings(settings), (1 << 53) - 1
     channel = Channel(frame_bytes_max=settings.limits.frame_bytes_max, queue_bytes_max=1 << 30, calls_max=1)
     assert channel.push(encode_message(SnapshotChunk(*[high] * 6, bytes(raft.snapshot_chunk_bytes))))
     for size in (raft.append_bytes_max, raft.bulk_bytes_max):
@@ -193,7 +193,7 @@ def test_snapshot_install_during_snapshot_creation_is_safe(tmp_path: Path) -> No
     """A lagging follower does both. If one removed the other's file, the master would crash."""
     files, directory = InterleavingFiles(), str(tmp_path / "d")
     init_store(directory, cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=files)
-    store = Store.open(directory, RaftSettings(), files)
+    store = Store.open(directory, ConsensusSettings(), files)
     installed = []
     arrived = Save(HardState(2, None, 90), (), Snapshot(90, 2, GROUP, b"theirs"))
     files.meanwhile = lambda: installed.append(store.install(arrived))
@@ -201,7 +201,7 @@ def test_snapshot_install_during_snapshot_creation_is_safe(tmp_path: Path) -> No
     files.thread.join(60)
     assert own.data() == b"ours" and installed[0].data() == b"theirs"
     store.close()
-    found = Store.open(directory, RaftSettings(), files)
+    found = Store.open(directory, ConsensusSettings(), files)
     assert found.snapshot is not None and found.snapshot.index == 90
     found.close()
 

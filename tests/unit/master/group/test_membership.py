@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
+from jobrunner.consensus.core.interfaces import FollowerStatus, Members
+from jobrunner.consensus.core.messages import Member
 from jobrunner.errors import MemberBehind, QuorumAtRisk, Refused, Unavailable
 from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
 from jobrunner.master.group.peers import Roster
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
-from jobrunner.raft.core.interfaces import FollowerStatus, Members
-from jobrunner.raft.core.messages import Member
 from jobrunner.rpc.connection import Peer
 from jobrunner.spec.settings import RaftSection, Settings
 

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from jobrunner.consensus.core.messages import Member
 from jobrunner.errors import CorruptData, Denied, Refused, Unavailable
 from jobrunner.ids import Hash, MemberId, job_id_from_number
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.service.large_blobs import ORPHAN_S, LargeBlobs
 from jobrunner.protocol.client import LargeBlob
-from jobrunner.raft.core.messages import Member
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.dialing import new_session
 from jobrunner.rpc.server import RpcServer

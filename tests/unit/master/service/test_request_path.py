@@ -6,13 +6,13 @@ from typing import Any
 import msgspec
 
 from jobrunner.cluster.daemons import load_master_web
+from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.ids import ClientId, MemberId
-from jobrunner.master.config import MasterConfig, raft_settings
+from jobrunner.master.config import MasterConfig, consensus_settings
 from jobrunner.master.service.server import MasterServer
 from jobrunner.protocol.locks import ClientOpened, OpenClient, OperationRequest, OperationResponse, Put, Transact
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.raft.core.messages import Member
-from jobrunner.raft.storage.store import Store, init_store
 from jobrunner.rpc.connection import Outbox
 from jobrunner.spec.settings import Settings
 from tests.support.rpc_fakes import dial, run, until
@@ -30,7 +30,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
     config = MasterConfig(CLUSTER, TOKEN, directory, 0, ME, {ME: (0, ADDRESS)}, settings)
 
     async def main() -> None:
-        server = MasterServer(config, Store.open(str(directory), raft_settings(settings)), load_master_web)
+        server = MasterServer(config, Store.open(str(directory), consensus_settings(settings)), load_master_web)
         asked, left = _watched(server)
         address = await server.start(None, "127.0.0.1", 0)
         try:

@@ -1,0 +1,1 @@
+"""Replication without I/O. The driver uses it through `engine`."""

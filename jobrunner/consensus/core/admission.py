@@ -1,0 +1,67 @@
+"""Admission check that decides whether a starting master may vote.
+
+Consensus is safe only if members remember their votes and acknowledgements. A directory that has lost its state must
+therefore never vote under its old UUID, regardless of the command line.
+
+    new directory ─► queries the other masters ─┬─ they are new as well ──► BOOTSTRAP: found the group and vote
+                                                ├─ one knows of a group ──► JOIN: as a learner, under a new UUID
+                                                └─ too few responded ─────► WAIT
+
+BOOTSTRAP is safe: any decision that involved the lost directory followed an election by at least a majority, all of
+which would have to be new, meaning that a majority lost its disks. Since masters do not start simultaneously, a
+master that has bootstrapped remembers the new directories it saw at the time, and those may still bootstrap later.
+
+A stale copy of a directory, such as a restored disk image, has lost part of its state. A directory may vote only if no
+other master remembers a later acknowledgement from it.
+"""
+
+from collections.abc import Collection
+from enum import Enum
+
+import msgspec
+
+from jobrunner.consensus.core.quorums import majority
+from jobrunner.errors import CorruptData
+
+
+class PeerStatus(msgspec.Struct, frozen=True):
+    """A master's response to the status query of a starting peer."""
+
+    new: str = ""  # The responder's directory id, if that directory is also new.
+    heard: str = ""  # The requester's directory id, if it was seen as new when the group was bootstrapped.
+    term: int = 0  # The highest term in which the requester acknowledged entries to this master.
+    index: int = 0  # The latest committed entry that the requester acknowledged to this master.
+
+
+class Admission(Enum):
+    WAIT = 0
+    BOOTSTRAP = 1
+    JOIN = 2
+
+
+def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: int, wait_for_all: bool) -> Admission:
+    """Decide how a new directory may start. `peer_statuses` holds the latest response of each master.
+
+    `others` is the number of other masters. With `wait_for_all`, used when all are expected to start soon, all of them
+    must respond. Otherwise a majority, not counting the new directory itself, is enough.
+    """
+    if any(not one.new and one.heard != directory for one in peer_statuses):
+        return Admission.JOIN
+    needed = others if wait_for_all else min(others, majority(others + 1))
+    return Admission.BOOTSTRAP if len(peer_statuses) >= needed else Admission.WAIT
+
+
+def check_not_outdated(
+    directory: str, master_id: int, peer_statuses: Collection[PeerStatus], *, term: int, last_index: int
+) -> None:
+    """Raise CorruptData if the log of master `master_id` in `directory` lacks entries that it has acknowledged.
+
+    A log that ends in a later term supersedes the acknowledgement.
+    """
+    for one in peer_statuses:
+        if (one.term, one.index) > (term, last_index):
+            raise CorruptData(
+                f"{directory} is an older copy: its log ends at entry {last_index} of term {term}, and master "
+                f"{master_id} had acknowledged entry {one.index} in term {one.term}. It must not vote again; to "
+                f"replace it: jobrunner masters add --replace {master_id}"
+            )

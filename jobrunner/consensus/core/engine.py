@@ -1,0 +1,436 @@
+"""The replication engine, without I/O. Its inputs are messages, time and requests; its output is a `Ready`.
+
+The driver repeats these steps:
+
+    1. Pass messages, time and proposals to the engine, then call `ready()`.
+    2. Send `send_now` immediately.
+    3. Write `save` as one record and sync it. Then send `after_persist`, call `saved()`, and call `ready()` again.
+    4. Apply entries up to `commit_index`, in order, and call `applied(index)`.
+
+`after_persist` holds every message that depends on durable state: acknowledgements, votes and requests for them.
+The leader's own acknowledgement and a candidate's own vote count only after `saved()`, because they are read from the
+durable state.
+
+Only one save is in flight at a time. Changes made meanwhile go into the next one (group commit). The leader replicates
+entries in parallel with writing them to its own disk (thesis, 10.2.1).
+
+Time is measured in milliseconds during which the member was responsive. After a process pause, the driver calls
+`skip_gap`.
+
+Sources: Ongaro, Consensus: Bridging Theory and Practice, 2014; etcd-io/raft.
+"""
+
+from abc import ABC, abstractmethod
+from typing import ClassVar
+
+import msgspec
+
+from jobrunner.consensus.core import follower, leader
+from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus, Members, RoleName
+from jobrunner.consensus.core.membership import Change
+from jobrunner.consensus.core.messages import (
+    Append,
+    AppendReply,
+    Entry,
+    EntryKind,
+    FollowerMessage,
+    Heartbeat,
+    HeartbeatReply,
+    LeaderMessage,
+    Message,
+    ReplicationMessage,
+    Resignation,
+    SnapshotChunk,
+    SnapshotReply,
+    TimeoutNow,
+    decode_message,
+)
+from jobrunner.consensus.core.ready import HardState, ProposalId, Ready, Save, Send
+from jobrunner.consensus.core.roles import Follower, Leader
+from jobrunner.consensus.core.snapshot import SnapshotReader
+from jobrunner.consensus.core.state import MemberState
+from jobrunner.errors import Refused, Unavailable
+from jobrunner.ids import Epoch, MemberId
+
+# Log retention for a member that is catching up, as a multiple of the snapshot interval or the snapshot size.
+HELD_SNAPSHOTS = 10
+
+
+class Engine(MemberState, ABC):
+    """The state machine of one member. All state is in this object, its role and its log."""
+
+    # --- elections, which a protocol implements ---
+
+    decoder: "ClassVar[msgspec.msgpack.Decoder[Message]]"  # For `ReplicationMessage` and the protocol's own messages.
+
+    @abstractmethod
+    def campaign(self) -> None:
+        """Start an election immediately, and retry quickly. Intended for a new group, which has no leader yet."""
+
+    @abstractmethod
+    def on_deadline(self) -> None:
+        """Handle the expiry of a follower's or contender's `deadline_ms`, and set a new one."""
+
+    @abstractmethod
+    def on_peer_gone(self, member: MemberId) -> None:
+        """Handle a closed connection to `member`, or its resignation. If it was the leader, an election is due."""
+
+    @abstractmethod
+    def on_peer_connected(self, member: MemberId) -> None:
+        """Resend any election message that `member` may have missed."""
+
+    @abstractmethod
+    def on_handover(self) -> None:
+        """Try to take over from the current leader, which has asked for it."""
+
+    @abstractmethod
+    def on_saved(self, *, installed: bool) -> None:
+        """Handle a durable save, which `installed` a snapshot or not, on a member that is not the leader."""
+
+    @abstractmethod
+    def on_election_message(self, sender: MemberId, message: Message) -> None:
+        """Process one of the protocol's own messages, whatever its term and sender."""
+
+    # --- time ---
+
+    def wait_ms(self) -> int:
+        """Return the time until the next deadline that requires a `tick`."""
+        role = self.role
+        if isinstance(role, Leader):
+            due = role.heartbeat_due_ms
+            if role.transfer is not None:
+                due = min(due, role.transfer.deadline_ms)
+        else:
+            due = role.deadline_ms
+        return max(due - self.now_ms, 0)
+
+    def advance(self, elapsed_ms: int) -> None:
+        """Advance the clock by `elapsed_ms`. Only `tick` checks deadlines."""
+        assert elapsed_ms >= 0, elapsed_ms
+        self.now_ms += elapsed_ms
+
+    def tick(self, elapsed_ms: int = 0) -> None:
+        """Handle expired deadlines. Call this after `step` has processed all received messages."""
+        self.advance(elapsed_ms)
+        role = self.role
+        if isinstance(role, Leader):
+            if self.is_save_stalled():
+                leader.resign(self, role)
+            else:
+                leader.tick(self, role)
+        elif self.now_ms >= role.deadline_ms:
+            self.on_deadline()
+
+    def skip_gap(self, gap_ms: int) -> None:
+        """Account for a process pause of `gap_ms`, which counts toward no deadline.
+
+        A follower waits at least one heartbeat interval for the leader. A leader sends heartbeats immediately. After a
+        long pause there may be a new leader, so a quorum must respond within a few heartbeats, regardless of earlier
+        responses.
+        """
+        role, settings = self.role, self.settings
+        if not isinstance(role, Leader):
+            role.deadline_ms = max(role.deadline_ms, self.now_ms + settings.heartbeat_ms)
+            return
+        role.heartbeat_due_ms = self.now_ms
+        if gap_ms >= settings.election_ms:
+            for progress in role.progress.values():
+                progress.heard_ms -= gap_ms
+            role.quorum_due_ms = self.now_ms + min(4 * settings.heartbeat_ms, settings.election_ms)
+
+    # --- connections ---
+
+    def peer_disconnected(self, member: MemberId) -> None:
+        """Handle a closed connection to `member`. If it was the leader, its process has probably died.
+
+        Voters that are still connected to the leader do not help to replace it, so a single broken connection does not
+        depose a leader.
+        """
+        role = self.role
+        if isinstance(role, Leader):
+            self.report_unreachable(member)
+            if role.transfer is not None and role.transfer.target == member:
+                role.transfer = None
+        else:
+            self.on_peer_gone(member)
+
+    def peer_connected(self, member: MemberId) -> None:
+        """Handle a new connection to `member` by resending what it may have missed."""
+        role = self.role
+        if not isinstance(role, Leader):
+            self.on_peer_connected(member)
+        elif member in role.progress:
+            role.progress[member].paused = False
+            leader.send_heartbeat(self, role, member, role.progress[member])
+
+    def report_unreachable(self, member: MemberId) -> None:
+        """Handle a dropped message to `member`: send it only heartbeats until it responds."""
+        if isinstance(self.role, Leader) and member in self.role.progress:
+            self.role.progress[member].probe(paused=True)
+
+    # --- requests ---
+
+    def propose(self, data: bytes) -> ProposalId:
+        """Append `data` to the leader's log. If this raises, the proposal will never be applied.
+
+        Raises NotLeader, Refused (too large for one message) or Unavailable (too much uncommitted data).
+        """
+        role = self.leader_role()
+        if role.transfer is not None:
+            raise Unavailable("a leadership transfer is in progress")
+        entry = Entry(self.log.last_index + 1, self.term, EntryKind.DATA, data)
+        if entry.size > self.settings.bulk_bytes_max:
+            raise Refused(f"a proposal of {len(data)} bytes is over the limit of {self.settings.bulk_bytes_max}")
+        if role.uncommitted and role.uncommitted_bytes + entry.size > self.settings.proposals_bytes_max:
+            raise Unavailable("too much uncommitted data is waiting for the masters' disks (raft.proposals_bytes_max)")
+        role.uncommitted.append((entry.index, entry.size))
+        role.uncommitted_bytes += entry.size
+        self.log.append(entry)
+        return ProposalId(self.term, entry.index)
+
+    def read(self) -> int:
+        """Request a linearizable read. Return the number under which `ready` will report its read index.
+
+        The read is never reported if leadership is lost first. Raises NotLeader.
+        """
+        role = self.leader_role()
+        self.reads_requested += 1
+        role.reads.add(self.reads_requested)
+        return self.reads_requested
+
+    def transfer(self, target: MemberId | None = None) -> MemberId:
+        """Transfer leadership to `target`, by default the voter with the most complete log. Return the target.
+
+        Proposals are rejected until the target becomes leader or one election timeout passes (`transferring` is then
+        None). Repeating the same target has no effect; a different target replaces the current one.
+
+        Raises NotLeader, Refused (`target` is not a voter or is unresponsive) or Unavailable (no other voter responds).
+        """
+        return leader.begin_transfer(self, self.leader_role(), target)
+
+    @property
+    def transferring(self) -> MemberId | None:
+        """The target of the leadership transfer in progress, if any."""
+        role = self.role
+        return role.transfer.target if isinstance(role, Leader) and role.transfer is not None else None
+
+    def change_members(self, change: Change, *, expected: int | None = None) -> ProposalId:
+        """Append the configuration that results from `change`. It takes effect immediately and is final once committed.
+
+        A leader that removes itself keeps leading until then, but no longer counts toward a quorum. `expected` is the
+        `membership.index` that the change is based on. If this raises, nothing was changed.
+
+        Raises the retryable errors ChangePending (the previous change or this leader's first entry is uncommitted, or
+        `expected` does not match) and Unavailable (a transfer is in progress). Also raises NotLeader, MemberRefused,
+        MemberBehind and QuorumAtRisk.
+        """
+        entry = leader.change_members(self, self.leader_role(), change, expected)
+        return ProposalId(self.term, entry.index)
+
+    # --- messages ---
+
+    @classmethod
+    def decode(cls, data: bytes) -> Message:
+        """Decode a message. Raises Refused if it is malformed or belongs to another protocol."""
+        return decode_message(cls.decoder, data)
+
+    def step(self, sender: MemberId, message: Message) -> None:
+        """Process a message. Raises CorruptData if it proves that a log is corrupt."""
+        if sender == self.member:
+            return
+        if not isinstance(message, ReplicationMessage):
+            self.on_election_message(sender, message)
+            return
+        if sender not in self.members and self._is_outsider(sender, message):
+            return
+        if message.term < self.term:
+            self._reply_to_stale(sender, message)
+            return
+        if message.term > self.term:
+            # A leader first records the acknowledgements of the old term.
+            self.become_follower(sender if isinstance(message, LeaderMessage) else None)
+            self.enter_term(message.term)
+        match message:
+            case Append():
+                follower.on_append(self, sender, message)
+            case AppendReply() | HeartbeatReply() | SnapshotReply():
+                self._step_leader(sender, message)
+            case Heartbeat():
+                follower.on_heartbeat(self, sender, message)
+            case SnapshotChunk():
+                follower.on_snapshot_chunk(self, sender, message)
+            case TimeoutNow() if self.leader == sender:
+                self.on_handover()
+            case Resignation():
+                self.on_peer_gone(sender)
+
+    def _is_outsider(self, sender: MemberId, message: Message) -> bool:
+        """Return whether to ignore a non-member. A leader is never ignored: the term proves its leadership."""
+        is_leaving = isinstance(self.role, Leader) and sender in self.role.progress
+        return not (is_leaving or isinstance(message, LeaderMessage))
+
+    def _step_leader(self, sender: MemberId, message: FollowerMessage) -> None:
+        role = self.role
+        if not isinstance(role, Leader) or sender not in role.progress:
+            return
+        progress = role.progress[sender]
+        progress.heard_ms = self.now_ms
+        match message:
+            case AppendReply():
+                leader.on_append_reply(self, role, sender, message)
+            case HeartbeatReply():
+                leader.on_heartbeat_reply(self, role, sender, message)
+            case SnapshotReply():
+                leader.on_snapshot_reply(self, role, sender, message)
+
+    def _reply_to_stale(self, sender: MemberId, message: Message) -> None:
+        """Reply to a message from an older term, so that a stale leader learns of the current term."""
+        if isinstance(message, Append | Heartbeat | SnapshotChunk):
+            self.send_after_save(sender, HeartbeatReply(self.term))
+
+    # --- outputs ---
+
+    def ready(self) -> Ready:
+        """Return the pending output. Each item is returned only once."""
+        role = self.role
+        after: tuple[Send, ...] = ()
+        if isinstance(role, Leader):
+            leader.begin_reads(self, role)
+            leader.send_all(self, role)
+            leader.finish_transfer(self, role)
+        save = self._next_save()
+        if save is not None:
+            after = tuple(self.after_persist)
+            self.after_persist.clear()
+        elif self.saving is None:
+            self.send_now += self.after_persist  # The state they depend on is already durable.
+            self.after_persist.clear()
+        now = tuple(self.send_now)
+        self.send_now.clear()
+        reads = tuple(self.reads_ready)
+        self.reads_ready.clear()
+        return Ready(now, save, after, reads)
+
+    def _next_save(self) -> Save | None:
+        """Return the next save, or None if one is in flight or nothing has changed."""
+        if self.saving is not None:
+            return None
+        if self.received_snapshot is not None:
+            self.saving = Save(
+                HardState(self.term, self.vote, self.received_snapshot.index), (), self.received_snapshot
+            )
+        elif self.log.has_unsaved or (self.term, self.vote) != (self.durable.term, self.durable.vote):
+            state = HardState(self.term, self.vote, self.commit_index)
+            self.saving = Save(state, self.log.take_unsaved())
+        self.saving_since_ms = self.now_ms
+        return self.saving
+
+    def saved(self) -> None:
+        """Mark the in-flight save as durable."""
+        assert self.saving is not None
+        install = self.saving.snapshot
+        self.durable = self.saving.state
+        self.saving = None
+        if install is not None:
+            self.received_snapshot = self.incoming = None
+            self.log.reset(install.index, install.term)
+            self.log.memberships.start_after_snapshot(install.index, install.membership)
+            self.commit_index = self.applied_index = install.index
+        else:
+            self.log.mark_saved()
+        if isinstance(self.role, Leader):
+            leader.advance_commit(self, self.role)
+        else:
+            self.on_saved(installed=install is not None)
+
+    def installed(self, snapshot: SnapshotReader) -> None:
+        """Mark the in-flight snapshot installation as durable. The state machine must already be restored from it."""
+        self.snapshot = snapshot
+        self.saved()
+
+    def applied(self, index: int) -> None:
+        """Record that entries up to `index` are applied, which allows evicting them from the cache."""
+        assert self.applied_index <= index <= self.commit_index, (self.applied_index, index, self.commit_index)
+        self.applied_index = index
+        self.log.trim_cache(index)
+
+    def compact(self, snapshot: SnapshotReader, trailing: int) -> None:
+        """Compact the log after `snapshot` has become durable.
+
+        Keeps at most `trailing` entries before the snapshot index, and no more bytes than the size of the snapshot or
+        of one segment. A member that lags further receives the snapshot, which is faster, and a restart has less to
+        read. The leader retains more for a member that is catching up.
+        """
+        before = self.snapshot.index if self.snapshot is not None else 0
+        if self.received_snapshot is None and (self.snapshot is None or snapshot.index > before):
+            self.snapshot = snapshot
+            bytes_max = max(snapshot.size, self.settings.segment_bytes_max)
+            index = self.log.index_before_last(snapshot.index, entries_max=trailing, bytes_max=bytes_max)
+            index = min(index, self.log.durable_index, self.applied_index)
+            if isinstance(self.role, Leader):
+                # Sending a large snapshot can take longer than several snapshot intervals.
+                held = self.log.index_before_last(
+                    snapshot.index, entries_max=snapshot.index, bytes_max=HELD_SNAPSHOTS * bytes_max
+                )
+                first = min(held, snapshot.index - HELD_SNAPSHOTS * (snapshot.index - before))
+                index = leader.limit_compaction(self, self.role, index, first=first)
+            self.log.compact(index)
+
+
+# --- status ----------------------------------------------------------------------------------------------------------
+
+
+def members_of(engine: Engine) -> Members:
+    membership, role = engine.membership, engine.role
+    leaving = role.leaving.items() if isinstance(role, Leader) else ()
+    return Members(
+        index=membership.index,
+        committed=membership.index <= engine.commit_index,
+        voters=tuple(membership.voters.values()),
+        learners=tuple(membership.learners.values()),
+        leaving=tuple(one.member for id, one in leaving if id not in membership.members),
+    )
+
+
+def status_of(engine: Engine) -> ConsensusStatus:
+    return ConsensusStatus(
+        role=_role_of(engine),
+        epoch=Epoch(engine.term),
+        leader=engine.leader,
+        commit_index=engine.commit_index,
+        applied_index=engine.applied_index,
+        last_index=engine.log.last_index,
+        members=members_of(engine),
+        followers=_followers_of(engine),
+        behind=_behind(engine),
+        disk_hangs=engine.is_save_stalled(),
+    )
+
+
+def _behind(engine: Engine) -> int:
+    waiting = engine.commit_index - engine.applied_index
+    return max(waiting, engine.role.behind) if isinstance(engine.role, Follower) else waiting
+
+
+def _role_of(engine: Engine) -> RoleName:
+    if isinstance(engine.role, Leader):
+        return RoleName.LEADER
+    if engine.member not in engine.voters:
+        return RoleName.LEARNER
+    return RoleName.FOLLOWER if isinstance(engine.role, Follower) else RoleName.CANDIDATE
+
+
+def _followers_of(engine: Engine) -> tuple[FollowerStatus, ...]:
+    role, now_ms, within_ms = engine.role, engine.now_ms, engine.settings.election_ms
+    if not isinstance(role, Leader):
+        return ()
+    return tuple(
+        FollowerStatus(
+            member=member,
+            match=progress.match,
+            state=str(progress.state),
+            responded_ms=now_ms - progress.heard_ms if progress.heard_ms >= 0 else None,
+            caught_up=progress.is_caught_up(engine.log.last_index, now_ms, within_ms=within_ms),
+        )
+        for member, progress in role.progress.items()
+    )

@@ -1,0 +1,127 @@
+"""The interface between a member and its host process: state machine, transport, status and settings."""
+
+from enum import StrEnum
+from typing import Protocol
+
+import msgspec
+
+from jobrunner.clock import DurationCounts
+from jobrunner.consensus.core.messages import Member
+from jobrunner.ids import Epoch, MemberId
+
+
+class Machine(Protocol):
+    """The replicated state machine. An exception returned by `apply` goes to the proposer; a raised one is fatal."""
+
+    def apply(self, index: int, epoch: int, data: bytes) -> object:
+        """Apply a committed proposal. Every member applies the same proposals in the same order.
+
+        After a restart, a member reapplies everything after its latest snapshot.
+        """
+        ...
+
+    def snapshot(self) -> bytes | bytearray:
+        """Serialize the state as of the last applied entry. Later state changes must not affect the result."""
+        ...
+
+    def restore(self, data: bytes | bytearray) -> None:
+        """Replace the state with a snapshot taken by any member. Raises CorruptData or LogTooNew."""
+        ...
+
+    def leading(self, epoch: int) -> None:
+        """Handle becoming the leader of `epoch`. All entries from earlier epochs have been applied."""
+        ...
+
+    def following(self, epoch: int, leader: MemberId | None) -> None:
+        """Handle a change of epoch or leader while not leading. `leader` is None if unknown."""
+        ...
+
+
+class Transport(Protocol):
+    def send(self, to: MemberId, message: bytes, bulk: bool) -> None:
+        """Send without blocking. On failure, drop the message and call the driver's `report_unreachable`."""
+        ...
+
+
+class RoleName(StrEnum):
+    FOLLOWER = "follower"
+    CANDIDATE = "candidate"
+    LEADER = "leader"
+    LEARNER = "learner"  # Receives the log but does not vote. Also a removed or not yet added member.
+
+
+class Members(msgspec.Struct, frozen=True):
+    """The membership according to the local log.
+
+    A configuration takes effect as soon as it is in the log, but may be rolled back until it is `committed`. `leaving`
+    lists recently removed members that still need to learn of their removal; only the leader tracks them. A member that
+    is absent from a committed configuration was removed permanently, and its process should exit.
+    """
+
+    index: int  # Log index of this configuration (0 for the initial one). Pass it as `expected` to change it.
+    committed: bool
+    voters: tuple[Member, ...] = ()
+    learners: tuple[Member, ...] = ()
+    leaving: tuple[Member, ...] = ()
+
+    @property
+    def reachable(self) -> tuple[Member, ...]:
+        """All members that this member may need to send to."""
+        return (*self.voters, *self.learners, *self.leaving)
+
+    def find(self, member: MemberId) -> Member | None:
+        return next((one for one in self.reachable if one.id == member), None)
+
+
+class FollowerStatus(msgspec.Struct, frozen=True):
+    """The leader's view of a follower."""
+
+    member: MemberId
+    match: int  # Highest index known to be durable on the follower.
+    state: str  # probe, replicate or snapshot.
+    responded_ms: int | None  # Time since its last response, or None if there was none.
+    caught_up: bool  # If true, a learner can be promoted.
+
+
+class ConsensusStatus(msgspec.Struct, frozen=True):
+    role: RoleName
+    epoch: Epoch
+    leader: MemberId | None
+    commit_index: int
+    applied_index: int
+    last_index: int
+    members: Members
+    followers: tuple[FollowerStatus, ...] = ()  # Empty except on the leader.
+    behind: int = 0  # Entries known to be committed but not yet applied locally.
+    disk_hangs: bool = False  # A write has been in flight for longer than `sync_hang_ms`.
+
+
+class ConsensusUsage(msgspec.Struct, frozen=True):
+    """Metrics since process start, and the size of the log."""
+
+    elections: int
+    log_bytes: int
+    sync_times: DurationCounts
+
+
+class ConsensusSettings(msgspec.Struct, frozen=True):
+    heartbeat_ms: int = 50
+    election_ms: int = 500  # Minimum election timeout. A protocol may wait up to twice this.
+    append_bytes_max: int = 65_536  # Larger messages go over the bulk connection.
+    bulk_bytes_max: int = 786_432  # Also the size limit for a proposal.
+    inflight_max: int = 64
+    inflight_bytes_max: int = 4_194_304
+    proposals_bytes_max: int = 67_108_864
+    segment_bytes_max: int = 16_777_216
+    cache_bytes_max: int = 33_554_432
+    queue_bytes_max: int = 8_388_608  # For the transport. The engine itself does not queue messages.
+    sync_hang_ms: int = 5_000
+    # Take a snapshot after applying this many bytes of entries.
+    snapshot_bytes: int = 4_194_304
+    snapshot_entries: int = 100_000  # Also take one after this many entries.
+    snapshot_chunk_bytes: int = 262_144
+    # Entries retained after a snapshot, so that a slow follower can catch up from the log.
+    trailing_entries: int = 10_000
+    # Voters that must store an entry, or 0 for a majority. Safety requires that all members always use the same value.
+    commit_quorum: int = 0
+    preferred_leaders: tuple[int, ...] = ()  # Master ids, the best first.

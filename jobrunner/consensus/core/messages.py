@@ -1,0 +1,220 @@
+"""Log entries, and the messages that replicate them.
+
+A message is a msgpack array that starts with its class tag. Unknown tags, missing fields and extra fields are rejected.
+The connection identifies the sender, so messages do not. `term` is the sender's term.
+"""
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+
+from jobrunner.errors import CorruptData, Refused
+from jobrunner.ids import MemberId
+
+Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
+
+ENTRY_OVERHEAD_BYTES = 32  # Added to the size of each entry, so that empty entries count too.
+
+
+class EntryKind(IntEnum):
+    CONFIG = 1  # The members, as a `Configuration`. The first entry of every log.
+    NOOP = 2  # A new leader's first entry. Committing it commits all earlier entries.
+    DATA = 3  # A proposal.
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    index: Count
+    term: Count
+    kind: EntryKind
+    data: bytes = b""
+
+    @property
+    def size(self) -> int:
+        return len(self.data) + ENTRY_OVERHEAD_BYTES
+
+    def __str__(self) -> str:
+        shown = ""
+        if self.kind == EntryKind.DATA:
+            shown = " " + (repr(self.data)[1:] if len(self.data) <= 24 else f"{len(self.data)} bytes")
+        elif self.kind == EntryKind.CONFIG:
+            shown = f" {decode_configuration(self)}"
+        return f"{self.term}/{self.index} {self.kind.name}{shown}"
+
+
+class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A member: the UUID of its directory, its master id (`master_id`, a small user-facing number), and its address."""
+
+    id: MemberId
+    master_id: Count
+    address: str
+
+
+class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The payload of a CONFIG entry. Learners receive the log but do not vote."""
+
+    voters: tuple[Member, ...]
+    learners: tuple[Member, ...] = ()
+
+    def __str__(self) -> str:
+        voters = " ".join(member.id for member in self.voters)
+        return voters + "".join(f" +{member.id}" for member in self.learners)
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A message between members. Each subclass has its own tag, which no other protocol uses."""
+
+    term: Count
+
+    @property
+    def append(self) -> "Append | None":
+        """The entries that this message carries, if any."""
+        return None
+
+
+class Append(Message, frozen=True, tag=5):
+    """Entries that follow (prev_index, prev_term) in the leader's log. An empty append only checks log matching."""
+
+    prev_index: Count
+    prev_term: Count
+    commit: Count
+    entries: tuple[Entry, ...]
+
+    @property
+    def append(self) -> "Append":
+        return self
+
+    def __str__(self) -> str:
+        entries = ", ".join(str(entry) for entry in self.entries)
+        return f"Append term={self.term} prev={self.prev_term}/{self.prev_index} commit={self.commit} [{entries}]"
+
+
+class AppendReply(Message, frozen=True, tag=6):
+    """The follower's response to Append.
+
+    If accepted, the logs match up to `index` and the follower's copy is durable. If rejected, `index` is the
+    `prev_index` that did not match, and the follower's entries after (`hint_index`, `hint_term`) cannot match either.
+    """
+
+    index: Count
+    rejected: bool = False
+    hint_index: Count = 0
+    hint_term: Count = 0
+
+    def __str__(self) -> str:
+        if self.rejected:
+            return f"AppendReply term={self.term} rejected={self.index} hint={self.hint_term}/{self.hint_index}"
+        return f"AppendReply term={self.term} match={self.index}"
+
+
+class Heartbeat(Message, frozen=True, tag=7):
+    """A heartbeat from the leader.
+
+    `commit` never exceeds what the follower has acknowledged, because its later entries may conflict. `round` numbers
+    the heartbeats for linearizable reads and is echoed in the reply.
+    """
+
+    commit: Count
+    round: Count = 0
+
+    def __str__(self) -> str:
+        return f"Heartbeat term={self.term} commit={self.commit}" + (f" round={self.round}" if self.round else "")
+
+
+class HeartbeatReply(Message, frozen=True, tag=8):
+    """The response to a heartbeat, or to any message from a stale leader, which the higher term makes step down."""
+
+    round: Count = 0
+
+    def __str__(self) -> str:
+        return f"HeartbeatReply term={self.term}" + (f" round={self.round}" if self.round else "")
+
+
+class TimeoutNow(Message, frozen=True, tag=9):
+    """A leadership transfer: the receiver is up to date and must start an election immediately."""
+
+    def __str__(self) -> str:
+        return f"TimeoutNow term={self.term}"
+
+
+class SnapshotChunk(Message, frozen=True, tag=10):
+    """A chunk of the leader's snapshot, for a follower whose next entry has been compacted."""
+
+    index: Count
+    snapshot_term: Count
+    offset: Count
+    size: Count  # Size of the whole snapshot.
+    crc: Count  # Checksum of `data`.
+    data: bytes
+
+    def __str__(self) -> str:
+        end = self.offset + len(self.data)
+        return f"SnapshotChunk term={self.term} {self.snapshot_term}/{self.index} {self.offset}-{end} of {self.size}"
+
+
+class Resignation(Message, frozen=True, tag=12):
+    """An announcement that the leader of this term has stepped down, so an election may start immediately."""
+
+    def __str__(self) -> str:
+        return f"Resignation term={self.term}"
+
+
+class SnapshotReply(Message, frozen=True, tag=11):
+    """A request for the snapshot bytes from `offset` on. An AppendReply acknowledges the complete, durable snapshot."""
+
+    index: Count
+    offset: Count
+
+    def __str__(self) -> str:
+        return f"SnapshotReply term={self.term} index={self.index} from={self.offset}"
+
+
+LeaderMessage = Append | Heartbeat | SnapshotChunk | TimeoutNow
+FollowerMessage = AppendReply | HeartbeatReply | SnapshotReply
+ReplicationMessage = Append | AppendReply | LeaderMessage | FollowerMessage | Resignation  # The most frequent first.
+
+_encoder = msgspec.msgpack.Encoder()
+_configuration_decoder = msgspec.msgpack.Decoder(Configuration)
+
+
+def encode_message(message: Message) -> bytes:
+    return _encoder.encode(message)
+
+
+def decode_message(decoder: "msgspec.msgpack.Decoder[Message]", data: bytes) -> Message:
+    """Decode a message with a protocol's `decoder`. Raises Refused if it is malformed or violates the protocol."""
+    try:
+        message = decoder.decode(data)
+    except msgspec.MsgspecError as error:
+        raise Refused(f"not a consensus message: {error}") from None
+    if (append := message.append) is not None:
+        index, term = append.prev_index, append.prev_term
+        for entry in append.entries:
+            if entry.index != index + 1 or not term <= entry.term <= append.term:
+                raise Refused(f"not a consensus message: entry {entry} cannot follow {term}/{index}")
+            index, term = entry.index, entry.term
+    return message
+
+
+def config_entry(index: int, term: int, configuration: Configuration) -> Entry:
+    """Build a CONFIG entry. Its encoding does not depend on the order of the members."""
+
+    def ordered(members: tuple[Member, ...]) -> tuple[Member, ...]:
+        return tuple(sorted(members, key=lambda member: (member.master_id, member.id)))
+
+    data = Configuration(ordered(configuration.voters), ordered(configuration.learners))
+    return Entry(index, term, EntryKind.CONFIG, _encoder.encode(data))
+
+
+def first_entry(members: tuple[Member, ...]) -> Entry:
+    """Build the first entry of a new group's log."""
+    return config_entry(1, 1, Configuration(members))
+
+
+def decode_configuration(entry: Entry) -> Configuration:
+    """Decode a CONFIG entry. Raises CorruptData."""
+    assert entry.kind == EntryKind.CONFIG, entry
+    try:
+        return _configuration_decoder.decode(entry.data)
+    except msgspec.MsgspecError as error:
+        raise CorruptData(f"the members in log entry {entry.index} cannot be read: {error}") from None

@@ -1,0 +1,48 @@
+"""Quorum sizes: how many voters must store an entry, and how many must elect a leader.
+
+A new leader must learn of every committed entry, so each election quorum intersects each commit quorum. Majorities do,
+but so does any pair of sizes whose sum exceeds the number of voters. Election quorums also intersect each other, so
+that a term has one leader: fencing tokens depend on that.
+
+Source: Howard, Malkhi and Spiegelman, Flexible Paxos: Quorum Intersection Revisited, 2016.
+"""
+
+from collections.abc import Iterable
+from functools import cache
+
+import msgspec
+
+
+class Quorums(msgspec.Struct, frozen=True):
+    """Numbers of voters."""
+
+    commit: int
+    election: int
+
+
+def majority(voters: int) -> int:
+    return voters // 2 + 1
+
+
+@cache
+def quorums_of(voters: int, commit_quorum: int = 0) -> Quorums:
+    """Return the quorums of a group. `commit_quorum` is 0 for majorities, and is capped at a majority otherwise."""
+    commit = min(commit_quorum or majority(voters), majority(voters))
+    return Quorums(commit, max(voters + 1 - commit, majority(voters)))
+
+
+@cache
+def quorums_during_change(before: int, after: int, commit_quorum: int = 0) -> Quorums:
+    """Return the quorums among the `after` voters while a change from `before` voters may still be rolled back.
+
+    Members that lack the change use the old quorums, so these must intersect them too. Majorities of groups that differ
+    by one voter always do. Flexible quorums need one more voter: to commit while a voter is added, and to elect while
+    one is removed.
+    """
+    old, new, everyone = quorums_of(before, commit_quorum), quorums_of(after, commit_quorum), max(before, after)
+    return Quorums(max(new.commit, everyone + 1 - old.election), max(new.election, everyone + 1 - old.commit))
+
+
+def quorum_index(matches: Iterable[int], quorum: int) -> int:
+    """Return the highest index stored on `quorum` voters. `matches` has one index per voter."""
+    return sorted(matches, reverse=True)[quorum - 1]

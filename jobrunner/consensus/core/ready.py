@@ -1,0 +1,44 @@
+"""Output of the engine: messages to send, one record to save, messages to send after the save, confirmed reads."""
+
+import msgspec
+
+from jobrunner.consensus.core.messages import Entry, Message
+from jobrunner.consensus.core.roles import ReadReady
+from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.ids import MemberId
+
+
+class ProposalId(msgspec.Struct, frozen=True):
+    """A proposal's identity. It is applied if and only if the entry committed at `index` has this `term`."""
+
+    term: int
+    index: int
+
+
+class Send(msgspec.Struct, frozen=True):
+    to: MemberId
+    message: Message
+    bulk: bool = False
+
+
+class HardState(msgspec.Struct, frozen=True):
+    """A member's persistent state besides its entries. `vote` applies to `term`."""
+
+    term: int
+    vote: MemberId | None
+    commit: int  # Not needed for safety, but speeds up restarts.
+
+
+class Save(msgspec.Struct, frozen=True):
+    """An atomically written record. `entries` replace all stored entries from their first index on."""
+
+    state: HardState
+    entries: tuple[Entry, ...]
+    snapshot: Snapshot | None = None  # Received snapshot. Replaces the log and the state; `entries` is empty.
+
+
+class Ready(msgspec.Struct, frozen=True):
+    send_now: tuple[Send, ...] = ()
+    save: Save | None = None
+    after_persist: tuple[Send, ...] = ()
+    reads: tuple[ReadReady, ...] = ()

@@ -1,0 +1,164 @@
+"""The state of one member: term, vote, log, role and outgoing messages.
+
+The rules in `follower.py`, `leader.py` and the protocols operate on this state. The driver uses `engine.py`.
+"""
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.log import Log
+from jobrunner.consensus.core.membership import Membership
+from jobrunner.consensus.core.messages import Member, Message
+from jobrunner.consensus.core.quorums import Quorums, quorums_during_change, quorums_of
+from jobrunner.consensus.core.ready import HardState, Save, Send
+from jobrunner.consensus.core.roles import Follower, Leader, ReadReady, Role
+from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, SnapshotReader
+from jobrunner.errors import NotLeader
+from jobrunner.ids import MemberId
+
+
+class RandomSource(Protocol):
+    """The subset of `random.Random` that the engine uses."""
+
+    def randint(self, a: int, b: int, /) -> int: ...
+
+
+class MemberState:
+    """The state of one member. Only the rules modify it; the driver reads it."""
+
+    def __init__(
+        self,
+        *,
+        member: MemberId,
+        log: Log,
+        state: HardState,
+        settings: ConsensusSettings,
+        rng: RandomSource,
+        snapshot: SnapshotReader | None = None,
+    ) -> None:
+        """Initialize from durable state. If there is a `snapshot`, the machine and `log` must already reflect it."""
+        assert log.first_index - 1 <= state.commit <= log.last_index, (state, log.last_index)
+        self.member = member
+        self.log = log
+        self.snapshot = snapshot
+        self.settings = settings
+        self.rng = rng
+        self.term = state.term
+        self.vote = state.vote
+        self.commit_index = state.commit
+        self.applied_index = snapshot.index if snapshot is not None else 0
+        self.now_ms = 0  # Engine time, which excludes process pauses.
+        self.durable = state
+        self.saving: Save | None = None
+        self.saving_since_ms = 0
+        self.send_now: list[Send] = []
+        self.after_persist: list[Send] = []
+        self.incoming: IncomingSnapshot | None = None
+        self.received_snapshot: Snapshot | None = None  # Complete, and waiting to be saved or being saved.
+        self.reads_ready: list[ReadReady] = []
+        self.reads_requested = 0
+        self.elections = 0  # Elections started by this process.
+        self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
+        alone = list(self.voters) == [member]
+        self.role: Role = Follower(0 if alone else self.election_deadline())
+
+    @property
+    def membership(self) -> Membership:
+        """The latest configuration in the log. It takes effect before it is committed."""
+        return self.log.memberships.current
+
+    @property
+    def voters(self) -> Mapping[MemberId, Member]:
+        return self.log.memberships.current.voters
+
+    @property
+    def members(self) -> Mapping[MemberId, Member]:
+        return self.log.memberships.current.members
+
+    @property
+    def quorums(self) -> Quorums:
+        """The quorums that this member must use now, among `voters`."""
+        latest, commit_quorum = self.membership, self.settings.commit_quorum
+        if not commit_quorum or latest.index <= self.commit_index:
+            return quorums_of(len(latest.voters), commit_quorum)
+        before = self.log.memberships.at(latest.index - 1).voters or latest.voters
+        return quorums_during_change(len(before), len(latest.voters), commit_quorum)
+
+    @property
+    def leader(self) -> MemberId | None:
+        """The leader of this term, or None if this member does not know it."""
+        match self.role:
+            case Leader():
+                return self.member
+            case Follower(leader=leader):
+                return leader
+        return None
+
+    def leader_address(self) -> str:
+        """Return the leader's address for error messages and redirects, or ""."""
+        leader = self.leader
+        known = self.members.get(leader) if leader is not None else None
+        return known.address if known is not None else ""
+
+    def has_live_leader(self) -> bool:
+        """Return whether this member knows of a live leader.
+
+        A follower does if it heard from the leader within the minimum election timeout; a member that asks for an
+        election is then probably the only one that lost contact. A leader is live until its quorum check fails.
+        """
+        role = self.role
+        if isinstance(role, Follower):
+            heard = role.leader is not None and self.now_ms - role.heard_ms < self.settings.election_ms
+            return heard and not role.disconnected
+        return isinstance(role, Leader)
+
+    def leader_role(self) -> Leader:
+        """Return the Leader role. Raises NotLeader if this member is not the leader."""
+        if not isinstance(self.role, Leader):
+            raise NotLeader("this master is not the leader", leader=self.leader_address())
+        return self.role
+
+    def enter_term(self, term: int) -> None:
+        """Advance to a later term and clear the vote."""
+        assert term > self.term, (term, self.term)
+        self.term, self.vote = term, None
+
+    def become_follower(self, leader: MemberId | None) -> None:
+        """Become a follower of `leader`, which is None if unknown."""
+        if isinstance(self.role, Leader):
+            self._acknowledged |= {member: self.acknowledged_by(member) for member in self.role.progress}
+        self.role = Follower(self.election_deadline(), leader, self.now_ms)
+
+    def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
+        """Return (term, index) of the latest committed entry that `member` acknowledged to this process, or zeros.
+
+        `member` made that entry durable and must never lose it. If its log ends earlier, its directory is stale.
+        """
+        role = self.role
+        if isinstance(role, Leader) and member in role.progress and role.progress[member].match:
+            return self.term, min(role.progress[member].match, self.commit_index)
+        return self._acknowledged.get(member, (0, 0))
+
+    def send(self, to: MemberId, message: Message) -> None:
+        """Queue a message to be sent immediately."""
+        self.send_now.append(Send(to, message))
+
+    def send_after_save(self, to: MemberId, message: Message) -> None:
+        """Queue a message to be sent once the current state is durable."""
+        self.after_persist.append(Send(to, message))
+
+    @property
+    def installing(self) -> bool:
+        """True while a snapshot replaces the log. Until it is saved, nothing may be applied or read from the log."""
+        return self.received_snapshot is not None
+
+    def is_save_stalled(self) -> bool:
+        return self.saving is not None and self.now_ms - self.saving_since_ms >= self.settings.sync_hang_ms
+
+    def election_deadline(self) -> int:
+        """Return the time at which to start an election unless a leader is heard from."""
+        return self.now_ms + self.settings.election_ms
+
+    def on_leader_known(self) -> None:
+        """Handle evidence that this term has a leader, which may be this member."""

@@ -1,0 +1,673 @@
+"""The driver, which connects an engine to the disk, the network and the clock and tracks pending requests.
+
+At most one cycle runs per event loop iteration. A cycle appends queued proposals, sends messages, applies committed
+entries and starts one save. Proposals that arrive during a save share the next one.
+
+Applying need not wait for the save, because a committed entry is durable on a quorum regardless of the local disk.
+Each cycle therefore starts with the step on the critical path:
+
+    this member                     critical path                         order of the cycle
+    leader with pending proposals   clients await committed entries       apply, respond, save
+    follower, or idle leader        the leader awaits an acknowledgement  save, acknowledge, apply
+
+If the disk is slow, the save runs in a thread (`storage/log_writer.py`) and the cycle continues without it.
+
+Received messages take precedence over deadlines: when the timer fires, the loop first gets a few iterations to read
+them. If the process was suspended or the loop was blocked for more than about half an election timeout, that gap counts
+toward no deadline.
+
+All methods must be called on the loop's thread. `on_fatal` is called once, on a disk failure or corrupt data. After
+that, the member sends, applies and serves nothing.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from jobrunner.clock import Clock, DurationCounts
+from jobrunner.consensus.core.engine import Engine, members_of, status_of
+from jobrunner.consensus.core.interfaces import (
+    ConsensusSettings,
+    ConsensusStatus,
+    ConsensusUsage,
+    Machine,
+    Members,
+    Transport,
+)
+from jobrunner.consensus.core.membership import AddLearner, Change, Membership, Promote, Remove
+from jobrunner.consensus.core.messages import AppendReply, EntryKind, Member, Message, encode_message
+from jobrunner.consensus.core.ready import ProposalId, Ready, Save, Send
+from jobrunner.consensus.core.roles import Leader, ReadReady
+from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.consensus.core.state import RandomSource
+from jobrunner.consensus.storage.log_writer import DurableSave, LogWriter
+from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
+from jobrunner.consensus.storage.store import Store
+from jobrunner.errors import JobrunnerError, NotLeader, Unavailable, Unknown
+from jobrunner.ids import MemberId
+
+# --- pending proposals, reads and leadership transfers ---------------------------------------------------------------
+
+OnResult = Callable[[object], None]  # Receives a proposal's result or error.
+
+
+def complete_future(future: "asyncio.Future[object]") -> OnResult:
+    """Return a callback that resolves `future`, unless it was cancelled."""
+
+    def done(result: object) -> None:
+        if future.done():
+            return
+        if isinstance(result, BaseException):
+            future.set_exception(result)
+        else:
+            future.set_result(result)
+
+    return done
+
+
+class PendingProposals:
+    """The pending proposals of one member, each with its result callback."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.queued: list[tuple[bytes, OnResult]] = []  # Not yet in the log.
+        self.in_log: dict[int, OnResult] = {}  # By log index. All were proposed as the leader of `_term`.
+        self._term = 0
+
+    def append_all(self) -> None:
+        """Append the queued proposals to the log, failing those that the engine rejects."""
+        queued, self.queued = self.queued, []
+        for data, on_result in queued:
+            try:
+                proposal = self._engine.propose(data)
+            except JobrunnerError as error:
+                on_result(error)
+            else:
+                self.in_log[proposal.index] = on_result
+                self._term = proposal.term
+
+    def expect(self, proposal: ProposalId, on_result: OnResult) -> None:
+        """Register a callback for an entry that is already in the log."""
+        self.in_log[proposal.index] = on_result
+        self._term = proposal.term
+
+    def check_leadership(self) -> None:
+        """Fail proposals with Unknown if leadership was lost, since another leader may still commit them.
+
+        Committed entries stay pending, because this member is about to apply them.
+        """
+        engine = self._engine
+        if isinstance(engine.role, Leader) and self._term == engine.term:
+            return
+        for index in list(self.in_log):
+            if index > engine.commit_index or engine.log.term_at(index) != self._term:
+                self._fail_unknown(index, "leadership was lost")
+
+    def fail_all(self, reason: JobrunnerError) -> None:
+        """Fail all proposals on shutdown."""
+        queued, self.queued = self.queued, []
+        for _, on_result in queued:
+            on_result(reason)
+        for index in list(self.in_log):
+            self._fail_unknown(index, str(reason))
+
+    def _fail_unknown(self, index: int, reason: str) -> None:
+        self.in_log.pop(index)(Unknown(f"{reason}; the request may or may not be executed"))
+
+
+class PendingReads:
+    """Reads waiting for a quorum and then for the state machine. Queued reads share one engine request."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._queued: list[asyncio.Future[None]] = []  # Not yet passed to the engine.
+        # By the engine's read number. All were requested as the leader of `_term`.
+        self._by_number: dict[int, list[asyncio.Future[None]]] = {}
+        self._term = 0
+        self._confirmed: list[ReadReady] = []  # Waiting for their index to be applied.
+
+    def add(self, future: "asyncio.Future[None]") -> None:
+        self._queued.append(future)
+
+    def begin_all(self) -> None:
+        queued, self._queued = self._queued, []
+        if not queued:
+            return
+        try:
+            number = self._engine.read()
+        except NotLeader as error:
+            _fail(queued, NotLeader(str(error), leader=self._engine.leader_address()))
+        else:
+            self._by_number[number] = queued
+            self._term = self._engine.term
+
+    def confirm(self, reads: Iterable[ReadReady]) -> None:
+        self._confirmed += reads
+
+    def serve(self) -> None:
+        applied = self._engine.applied_index
+        for read in [read for read in self._confirmed if read.index <= applied]:
+            self._confirmed.remove(read)
+            for future in self._by_number.pop(read.number, ()):
+                if not future.done():
+                    future.set_result(None)
+
+    def check_leadership(self) -> None:
+        """Fail the reads if leadership was lost, since they can no longer be confirmed."""
+        engine = self._engine
+        if self._by_number and not (isinstance(engine.role, Leader) and self._term == engine.term):
+            self.fail_all(NotLeader("this master is no longer the leader", leader=engine.leader_address()))
+
+    def fail_all(self, reason: JobrunnerError) -> None:
+        """Fail all reads with `reason`. Reads have no side effects, so callers may retry on another member."""
+        _fail([*self._queued, *(future for group in self._by_number.values() for future in group)], reason)
+        self._queued.clear()
+        self._by_number.clear()
+        self._confirmed.clear()
+
+
+class PendingTransfers:
+    """Callers waiting for a leadership transfer to complete."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.targets: dict[asyncio.Future[MemberId], MemberId] = {}
+
+    async def wait(self, target: MemberId, *, timeout_s: float) -> MemberId:
+        """Wait until another member is the leader, and return it. Raises Unavailable."""
+        future: asyncio.Future[MemberId] = asyncio.get_running_loop().create_future()
+        self.targets[future] = target
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await future
+        except TimeoutError:
+            raise Unavailable(f"{target} did not take over in time") from None
+        finally:
+            del self.targets[future]
+
+    def check_leadership(self) -> None:
+        """Resolve the waiters once the transfer has ended and the leader is known."""
+        leader = self._engine.leader
+        if leader is None or self._engine.transferring is not None:
+            return
+        for future in self.targets:
+            if future.done():
+                continue
+            if leader != self._engine.member:
+                future.set_result(leader)
+            else:
+                future.set_exception(
+                    Unavailable("the other master did not take over in time; this one is still the leader")
+                )
+
+    def fail_target(self, member: MemberId) -> None:
+        """Fail the transfers to `member`, which has disconnected."""
+        lost = [future for future, target in self.targets.items() if target == member]
+        _fail(lost, Unavailable(f"{member} is gone: it cannot take over"))
+
+    def fail_all(self, reason: JobrunnerError) -> None:
+        _fail(self.targets, reason)
+
+
+def _fail(futures: "Iterable[asyncio.Future[Any]]", reason: JobrunnerError) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_exception(reason)
+
+
+# --- driver ----------------------------------------------------------------------------------------------------------
+
+logger = logging.getLogger(__name__)
+
+APPLY_SECONDS_MAX = 0.002  # Yield to the event loop after applying for this long.
+APPLY_BYTES_MAX = 262_144
+TURNS_BEFORE_TICK = 3  # Loop iterations from a readable socket to a processed message, plus one.
+STOP_SECONDS_MAX = 5.0
+
+
+class Driver:
+    """A running member. It takes ownership of the open `store` and closes it in `stop`."""
+
+    def __init__(
+        self,
+        *,
+        protocol: type[Engine],
+        store: Store,
+        machine: Machine,
+        transport: Transport,
+        settings: ConsensusSettings,
+        clock: Clock,
+        rng: RandomSource,
+        on_fatal: Callable[[BaseException], None],
+        on_members: Callable[[Members], None] | None = None,
+        on_completed: Callable[[], None] | None = None,
+    ) -> None:
+        """Create an engine of `protocol`, and restore the machine from the latest snapshot.
+
+        `on_members` receives the membership at startup, whenever a change is appended, rolled back or committed, and
+        when a snapshot replaces it. It is called before any message is sent to a new member. The callback must connect
+        to all of `reachable`, and must also accept connections from other members, since the leader may not be in the
+        local log yet.
+
+        `on_completed` is called after a cycle that completed proposals, so that the responses can be flushed together.
+        """
+        self.member = store.identity.member
+        newest = store.snapshot
+        self._engine = protocol(
+            member=self.member, log=store.log, state=store.state, settings=settings, rng=rng, snapshot=newest
+        )
+        if newest is not None:
+            machine.restore(newest.data())
+        self._store = store
+        self._machine = machine
+        self._transport = transport
+        self._settings = settings
+        self._clock = clock
+        self._on_fatal = on_fatal
+        self._on_members = on_members
+        self._on_completed = on_completed
+        # The last value reported to `on_members`.
+        self._reported_members: tuple[Membership, bool, tuple[MemberId, ...]] | None = None
+        self._running = False
+        self._cycle_due = False
+        self._counted_until = 0.0  # Clock time up to which the engine has been advanced.
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = 0.0
+        self._proposals = PendingProposals(self._engine)
+        self._transfers = PendingTransfers(self._engine)
+        self._reads = PendingReads(self._engine)
+        self._leading_term = 0
+        self._reported_leader: tuple[int, MemberId | None] | None = None
+        self._applied_bytes = self._applied_entries = 0  # Since the last snapshot.
+        self._snapshotting: asyncio.Future[StoredSnapshot] | None = None
+        self._writer: LogWriter | None = None  # Set by `start`.
+
+    # --- public interface ---
+
+    async def start(self, campaign: bool = False) -> None:
+        """Start the member. With `campaign`, start an election immediately, as a new group's first master does."""
+        self._loop = asyncio.get_running_loop()
+        self._counted_until = self._clock.now()
+        self._running = True
+        self._writer = LogWriter(self._store, self._clock, on_saved=self._saved_in_thread, on_failed=self._fatal)
+        if campaign:
+            self._engine.campaign()
+        self._cycle()
+
+    async def stop(self) -> None:
+        """Stop without notifying the other members. Close the store after its last write completes."""
+        self._halt(Unavailable("this master is stopping"))
+        if self._snapshotting is not None:
+            await asyncio.wait([self._snapshotting], timeout=STOP_SECONDS_MAX)
+        if self._writer is None or await self._writer.stop(STOP_SECONDS_MAX):
+            self._store.close()
+
+    async def propose(self, data: bytes) -> object:
+        """Replicate and apply `data`, and return the machine's result.
+
+        Raises NotLeader, Refused or Unavailable if `data` will never be applied, and Unknown if the outcome is unknown.
+        An exception returned by the machine is raised.
+        """
+        future: asyncio.Future[object] = self._loop.create_future()
+        self.submit(data, complete_future(future))
+        return await future
+
+    def submit(self, data: bytes, on_result: OnResult) -> None:
+        """Propose `data` with a callback instead of a waiting task.
+
+        `on_result` is called once with the result or error, and must not raise. It runs in the cycle that applies the
+        entry, so responses can be batched.
+        """
+        if self._running:
+            self._proposals.queued.append((data, on_result))
+            self._schedule()
+        else:
+            on_result(Unavailable("this master is stopping"))
+
+    async def read_barrier(self) -> None:
+        """Wait until leadership is confirmed and everything committed before this call is applied.
+
+        A subsequent read of the machine is linearizable. Concurrent callers share one heartbeat round. Raises NotLeader
+        or Unavailable.
+        """
+        if not self._running:
+            raise Unavailable("this master is stopping")
+        if not isinstance(self._engine.role, Leader):
+            raise NotLeader("this master is not the leader", leader=self._engine.leader_address())
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._reads.add(future)
+        self._schedule()
+        await future
+
+    async def transfer(self, target: MemberId | None = None) -> MemberId:
+        """Transfer leadership to `target`, by default the voter with the most complete log. Return the new leader.
+
+        Raises NotLeader or Refused. Raises Unavailable if the target disconnects or does not take over in time, in
+        which case this member may still be the leader.
+        """
+        if not self._running:
+            raise Unavailable("this master is stopping")
+        target = self._engine.transfer(target)
+        if target == self.member:
+            return target
+        self._schedule()
+        return await self._transfers.wait(target, timeout_s=3 * self._settings.election_ms / 1000)
+
+    async def add_learner(self, member: Member) -> Members:
+        """Add a learner. See `change_members`.
+
+        Its directory must have been created by `init_store`, without members and with a fresh UUID.
+        """
+        return await self.change_members(AddLearner(member))
+
+    async def promote(self, member: MemberId) -> Members:
+        """Promote a learner to voter. Raises MemberBehind until it has caught up. See `change_members`."""
+        return await self.change_members(Promote(member))
+
+    async def remove(self, member: MemberId) -> Members:
+        """Remove a member permanently. A leader that removes itself transfers leadership. See `change_members`."""
+        return await self.change_members(Remove(member))
+
+    async def change_members(self, change: Change, *, expected: int | None = None) -> Members:
+        """Apply a single-member change and return the new membership once it is committed.
+
+        `expected` is the `Members.index` that the change is based on; the change is rejected if that is stale.
+
+        ChangePending and Unavailable are retryable. NotLeader, MemberRefused, MemberBehind and QuorumAtRisk mean that
+        nothing changed. After Unknown, check the next leader's `status().members` for the outcome. Without a quorum,
+        the call blocks until this member loses leadership.
+        """
+        if not self._running:
+            raise Unavailable("this master is stopping")
+        self._report_role()
+        proposal = self._engine.change_members(change, expected=expected)
+        future: asyncio.Future[object] = self._loop.create_future()
+        self._proposals.expect(proposal, complete_future(future))
+        self._schedule()
+        await future
+        return members_of(self._engine)
+
+    def receive(self, sender: MemberId, message: bytes) -> None:
+        """Process a message from another member. Raises Refused if it is not valid in this protocol."""
+        decoded = self._engine.decode(message)
+        commit = self._engine.commit_index
+        self._handle(lambda: self._engine.step(sender, decoded), lambda: self._is_due(sender, decoded, commit))
+
+    def peer_disconnected(self, member: MemberId) -> None:
+        """Handle a closed connection to `member`. If it is the leader, an election starts soon."""
+        self._transfers.fail_target(member)
+        self._handle(lambda: self._engine.peer_disconnected(member))
+
+    def peer_connected(self, member: MemberId) -> None:
+        """Handle a new connection to `member` by resending what it may have missed."""
+        self._handle(lambda: self._engine.peer_connected(member))
+
+    def report_unreachable(self, member: MemberId) -> None:
+        """Report that a message to `member` was dropped."""
+        # The transport calls this inside `send`, so a cycle is already running.
+        self._engine.report_unreachable(member)
+
+    def usage(self) -> ConsensusUsage:
+        sync_times = self._writer.sync_times if self._writer is not None else DurationCounts()
+        return ConsensusUsage(self._engine.elections, self._store.log_bytes, sync_times)
+
+    def status(self) -> ConsensusStatus:
+        return status_of(self._engine)
+
+    def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
+        """See `MemberState.acknowledged_by`."""
+        return self._engine.acknowledged_by(member)
+
+    # --- the cycle ---
+
+    def _handle(self, event: Callable[[], None], is_due: Callable[[], bool] = lambda: True) -> None:
+        """Advance the clock and run `event`. Schedule a cycle if `is_due` returns True."""
+        if not self._running:
+            return
+        try:
+            self._advance()
+            event()
+            if is_due():
+                self._schedule()
+        except Exception as error:
+            self._fatal(error)
+
+    def _is_due(self, sender: MemberId, message: Message, commit: int) -> bool:
+        """Return whether a message may have created work for a cycle.
+
+        The most frequent message does not: the last follower's acknowledgement of entries that are already committed.
+        """
+        engine, role = self._engine, self._engine.role
+        if not isinstance(message, AppendReply) or message.rejected or not isinstance(role, Leader):
+            return True
+        complete = sender in role.progress and role.progress[sender].match == engine.log.last_index
+        return not complete or engine.commit_index != commit or role.transfer is not None or bool(role.leaving)
+
+    def _schedule(self) -> None:
+        if self._running and not self._cycle_due:
+            self._cycle_due = True
+            self._loop.call_soon(self._cycle)
+
+    def _cycle(self) -> None:
+        self._cycle_due = False
+        if not self._running:
+            return
+        try:
+            self._advance()
+            self._report_role()
+            self._proposals.append_all()
+            self._reads.begin_all()
+            self._report_members()
+            ready = self._engine.ready()
+            self._send(ready.send_now)
+            self._reads.confirm(ready.reads)
+            if self._proposals.in_log:
+                self._apply_then_save(ready)
+            else:
+                self._save_then_apply(ready)
+        except Exception as error:
+            self._fatal(error)
+
+    def _apply_then_save(self, ready: Ready) -> None:
+        """Respond to waiting clients first, then save."""
+        completed = self._apply()
+        if completed and self._on_completed is not None:
+            self._on_completed()
+        if ready.save is None:
+            return
+        if completed:  # Save in the next loop iteration, after the responses are sent.
+            self._loop.call_soon(self._save, ready.save, ready.after_persist)
+        else:
+            self._save(ready.save, ready.after_persist)
+
+    def _save_then_apply(self, ready: Ready) -> None:
+        """Save first, because the leader is waiting for the save and no client is waiting for this member."""
+        if ready.save is not None:
+            self._save(ready.save, ready.after_persist, apply_follows=True)
+        if self._running:  # The save may have failed.
+            self._apply()
+
+    def _apply(self) -> bool:
+        """Apply a batch of committed entries and run the dependent work. Return whether a proposal completed."""
+        completed = self._apply_page()
+        self._reads.serve()
+        self._begin_snapshot()
+        self._report_role()
+        self._arm_timer()
+        return completed
+
+    def _send(self, sends: tuple[Send, ...]) -> None:
+        message: Message | None = None
+        data = b""
+        for send in sends:
+            if send.message != message:  # Up-to-date followers get the same message, so encode it once.
+                message, data = send.message, encode_message(send.message)
+            self._transport.send(send.to, data, send.bulk)
+
+    def _apply_page(self) -> bool:
+        """Apply committed entries for one time slice. Return whether a proposal completed."""
+        engine, waiting, completed = self._engine, self._proposals.in_log, False
+        first = engine.applied_index + 1
+        if first > engine.commit_index or engine.installing:
+            return completed
+        until = self._clock.now() + APPLY_SECONDS_MAX
+        for entry in engine.log.slice(first, engine.commit_index, APPLY_BYTES_MAX):
+            result: object = None
+            if entry.kind == EntryKind.DATA:
+                result = self._machine.apply(entry.index, entry.term, entry.data)
+            engine.applied(entry.index)
+            self._applied_bytes += entry.size
+            self._applied_entries += 1
+            on_result = waiting.pop(entry.index, None)
+            if on_result is not None:
+                completed = True
+                on_result(result)
+            if self._clock.now() >= until:
+                break
+        if engine.applied_index < engine.commit_index or engine.transferring is not None:
+            self._schedule()
+        return completed
+
+    # --- snapshots ---
+
+    def _begin_snapshot(self) -> None:
+        """Take a snapshot if one is due, and write it in a background thread."""
+        engine, settings, last = self._engine, self._settings, self._engine.snapshot
+        bytes_min = max(settings.snapshot_bytes, last.size // 2 if last else 0)  # Snapshot a large state less often.
+        if self._applied_bytes < bytes_min and self._applied_entries < settings.snapshot_entries:
+            return
+        if self._snapshotting is not None or engine.installing or engine.applied_index > engine.log.durable_index:
+            return
+        index = engine.applied_index
+        term = engine.log.term_at(index)
+        assert term is not None, index
+        self._applied_bytes = self._applied_entries = 0
+        snapshot = Snapshot(index, term, engine.log.memberships.at(index), self._machine.snapshot())
+        self._snapshotting = self._loop.run_in_executor(None, self._store.save_snapshot, snapshot)
+        self._snapshotting.add_done_callback(self._snapshot_saved)
+        if self._writer is not None:
+            self._writer.writing_snapshot = True
+
+    def _snapshot_saved(self, future: "asyncio.Future[StoredSnapshot]") -> None:
+        self._snapshotting = None
+        if not self._running or future.cancelled():
+            return
+        if (error := future.exception()) is not None:
+            self._fatal(error)
+            return
+        stored = future.result()
+        self._engine.compact(stored, self._settings.trailing_entries)
+        logger.info("snapshot of %d bytes after entry %d", stored.size, stored.index)
+        if self._writer is not None:
+            self._writer.writing_snapshot = False
+            self._writer.drop_prefix(self._engine.log.first_index - 1)
+
+    def _report_role(self) -> None:
+        """Notify the machine of leader changes, and resolve requests that depend on lost leadership."""
+        engine = self._engine
+        if self._transfers.targets:
+            self._transfers.check_leadership()
+        if self._proposals.in_log:
+            self._proposals.check_leadership()
+        self._reads.check_leadership()
+        if isinstance(engine.role, Leader):
+            if self._leading_term != engine.term and engine.applied_index >= engine.role.noop_index:
+                self._leading_term, self._reported_leader = engine.term, None
+                logger.info("leading epoch %d", engine.term)
+                self._machine.leading(engine.term)
+            return
+        now = (engine.term, engine.leader)
+        if self._leading_term or now != self._reported_leader:
+            self._leading_term, self._reported_leader = 0, now
+            logger.info("epoch %d, leader %s", engine.term, engine.leader)
+            self._machine.following(engine.term, engine.leader)
+
+    def _report_members(self) -> None:
+        if self._on_members is None:
+            return
+        engine = self._engine
+        leaving = tuple(engine.role.leaving) if isinstance(engine.role, Leader) else ()
+        now = (engine.membership, engine.membership.index <= engine.commit_index, leaving)
+        if now != self._reported_members:
+            self._reported_members = now
+            logger.info("members: %s", engine.membership)
+            self._on_members(members_of(engine))
+
+    # --- time ---
+
+    def _advance(self) -> None:
+        """Advance the engine's clock by the elapsed time, or skip it if the process was paused."""
+        elapsed_ms = int((self._clock.now() - self._counted_until) * 1000)
+        if elapsed_ms > self._settings.heartbeat_ms + self._settings.election_ms // 2:
+            self._counted_until = self._clock.now()
+            logger.warning("the process was paused or blocked for %d ms", elapsed_ms)
+            self._engine.skip_gap(elapsed_ms)
+        elif elapsed_ms > 0:
+            self._counted_until += elapsed_ms / 1000
+            self._engine.advance(elapsed_ms)
+
+    def _arm_timer(self) -> None:
+        """Set the timer for the next deadline, but at most one heartbeat interval ahead so that pauses are detected."""
+        wait = min(max(self._engine.wait_ms(), 1), self._settings.heartbeat_ms) / 1000
+        due = self._clock.now() + wait
+        if self._timer is not None:
+            if self._timer_due <= due + 0.0005:
+                return
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = self._loop.call_later(wait, self._on_timer, TURNS_BEFORE_TICK)
+
+    def _on_timer(self, turns: int) -> None:
+        if turns:
+            self._loop.call_soon(self._on_timer, turns - 1)
+            return
+        self._timer = None
+        if self._running:
+            self._handle(self._engine.tick)
+
+    # --- storage ---
+
+    def _save(self, save: Save, after: tuple[Send, ...], *, apply_follows: bool = False) -> None:
+        """Make `save` durable, then send `after`. Set `apply_follows` if the caller applies committed entries next."""
+        engine, role, writer = self._engine, self._engine.role, self._writer
+        assert writer is not None
+
+        def make_durable() -> None:
+            if (done := writer.save(save, after)) is not None:
+                self._saved(done)
+
+        def is_due() -> bool:  # A redundant cycle after every save would cost as much as the save.
+            behind = engine.applied_index < engine.commit_index and not apply_follows
+            return behind or engine.role is not role or engine.log.has_unsaved
+
+        self._handle(make_durable, is_due)
+
+    def _saved_in_thread(self, done: DurableSave) -> None:
+        self._handle(lambda: self._saved(done))
+
+    def _saved(self, done: DurableSave) -> None:
+        self._send(done.after)
+        if done.stored is not None and done.save.snapshot is not None:
+            self._machine.restore(done.save.snapshot.data)
+            self._applied_bytes = self._applied_entries = 0
+            self._engine.installed(done.stored)
+        else:
+            self._engine.saved()
+
+    # --- shutdown ---
+
+    def _fatal(self, error: BaseException) -> None:
+        if self._running:
+            self._halt(Unavailable(f"this master stopped: {error}"))
+            logger.critical("stopping: %s", error, exc_info=error)
+            self._on_fatal(error)
+
+    def _halt(self, reason: JobrunnerError) -> None:
+        self._running = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._proposals.fail_all(reason)
+        self._reads.fail_all(reason)
+        self._transfers.fail_all(reason)

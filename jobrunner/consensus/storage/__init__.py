@@ -1,0 +1,1 @@
+"""Durable storage of a member: log segments and snapshots."""

@@ -1,0 +1,139 @@
+"""Sequential log writer: syncs on the event loop while the disk is fast, and in a thread otherwise.
+
+On a fast disk, a sync takes less time than a round trip to a thread. While the loop is blocked, the other members
+process the same entries, and incoming messages are batched into the next save.
+
+After a slow sync, the next save goes to the thread, and then the loop tries again. If that is also slow, the next two
+saves go to the thread, then four, and so on. Saves that are known to be slow always use the thread: large ones, those
+concurrent with a snapshot write, and snapshot installations.
+
+A disk that hangs on the loop freezes this member like SIGSTOP, and the others elect a new leader. A disk that hangs in
+the thread makes a leader step down (`Engine.tick`). Nothing is written after a failed write.
+"""
+
+import asyncio
+import queue
+import threading
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from jobrunner.clock import Clock, DurationCounts
+from jobrunner.consensus.core.ready import Save, Send
+from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
+from jobrunner.consensus.storage.store import Store
+
+SLOW_SECONDS = 0.004
+THREAD_SAVES_MAX = 64  # Cap on the number of saves sent to the thread after a slow one.
+LOOP_BYTES_MAX = 262_144
+
+
+class DurableSave(msgspec.Struct, frozen=True):
+    """A durable save, the messages that were waiting for it, and the snapshot that it installed, if any."""
+
+    save: Save
+    after: tuple[Send, ...]
+    stored: StoredSnapshot | None = None
+
+
+class LogWriter:
+    """The log writer of one member. All methods must be called on the loop's thread.
+
+    Both callbacks run on the loop, and only for work done in the thread. `on_failed` is called at most once. Set
+    `writing_snapshot` while another thread writes a snapshot to the same disk.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        *,
+        on_saved: Callable[[DurableSave], None],
+        on_failed: Callable[[BaseException], None],
+    ) -> None:
+        self.writing_snapshot = False
+        self.sync_times = DurationCounts()  # Excludes snapshot installations.
+        self._store = store
+        self._clock = clock
+        self._on_saved = on_saved
+        self._on_failed = on_failed
+        self._thread_saves_left = 0
+        self._next_thread_saves = 1
+        self._queued = 0  # Unfinished work in the thread. The loop must not write until it is 0.
+        self._loop = asyncio.get_running_loop()
+        self._work: queue.SimpleQueue[tuple[Save, tuple[Send, ...]] | int | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._write_and_sync, name="log-writer", daemon=True)
+        self._thread.start()
+
+    def save(self, save: Save, after: tuple[Send, ...]) -> DurableSave | None:
+        """Make `save` durable. Return None if it was queued, in which case `on_saved` follows. Raises StorageFailed."""
+        if self._needs_thread(save):
+            self._queued += 1
+            self._work.put((save, after))
+            return None
+        if self._write(save) < SLOW_SECONDS:
+            self._next_thread_saves = 1
+        else:
+            self._thread_saves_left = self._next_thread_saves
+            self._next_thread_saves = min(self._next_thread_saves * 2, THREAD_SAVES_MAX)
+        return DurableSave(save, after)
+
+    def drop_prefix(self, index: int) -> None:
+        """Delete the log up to `index`, which a snapshot must cover."""
+        self._queued += 1
+        self._work.put(index)
+
+    async def stop(self, timeout_s: float) -> bool:
+        """Finish all queued work. Return False if that takes longer than `timeout_s`."""
+        self._work.put(None)
+        await asyncio.to_thread(self._thread.join, timeout_s)
+        return not self._thread.is_alive()
+
+    def _needs_thread(self, save: Save) -> bool:
+        if self._queued or self.writing_snapshot or save.snapshot is not None:
+            return True
+        if self._thread_saves_left:
+            self._thread_saves_left -= 1
+            return True
+        return sum(entry.size for entry in save.entries) > LOOP_BYTES_MAX
+
+    def _write_and_sync(self) -> None:
+        """Process queued work in the writer thread."""
+        while (item := self._work.get()) is not None:
+            try:
+                done = self._do(item)
+            except BaseException as error:
+                self._call(partial(self._on_failed, error))
+                return
+            self._call(partial(self._finished, done))
+
+    def _do(self, item: tuple[Save, tuple[Send, ...]] | int) -> DurableSave | None:
+        if isinstance(item, int):
+            self._store.drop_prefix(item)
+            return None
+        save, after = item
+        if save.snapshot is not None:
+            return DurableSave(save, after, self._store.install(save))
+        self._write(save)
+        return DurableSave(save, after)
+
+    def _write(self, save: Save) -> float:
+        """Write and sync `save`, and return the duration in seconds. Never called concurrently."""
+        begun = self._clock.now()
+        self._store.write(save)
+        self._store.sync()
+        took_s = self._clock.now() - begun
+        self.sync_times.add(took_s)
+        return took_s
+
+    def _finished(self, done: DurableSave | None) -> None:
+        self._queued -= 1
+        if done is not None:
+            self._on_saved(done)
+
+    def _call(self, report: Callable[[], None]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(report)
+        except RuntimeError:
+            pass  # The loop is closed, so the result is no longer needed.

@@ -1,1 +1,0 @@
-"""The Raft algorithm without I/O. The driver uses it through `engine`."""

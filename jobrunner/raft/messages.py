@@ -1,0 +1,63 @@
+"""The messages of Raft's elections. In a pre-vote, `term` refers to the next term without starting it."""
+
+from jobrunner.consensus.core.messages import Append, Count, Message, SnapshotChunk
+
+
+class PreVoteRequest(Message, frozen=True, tag=1):
+    """A query whether the receiver would vote for the sender in `term`. It changes neither term nor vote.
+
+    If the receiver's log is ahead, the reply carries the data after the sender's last entry. The sender already has
+    `offset` bytes of the snapshot at `snapshot_index`.
+    """
+
+    last_index: Count
+    last_term: Count
+    snapshot_index: Count = 0
+    offset: Count = 0
+
+    def __str__(self) -> str:
+        return f"PreVoteRequest term={self.term} last={self.last_term}/{self.last_index}"
+
+
+class PreVoteReply(Message, frozen=True, tag=2):
+    """The response to a pre-vote. `term` is the requested term if granted, and otherwise the voter's own term.
+
+    If the requester's log is behind, `term` is also the requested term, `missing` carries the data that it lacks, and
+    the voter's log ends at (last_term, last_index). See `catch_up.py`.
+    """
+
+    granted: bool
+    missing: Append | SnapshotChunk | None = None
+    last_index: Count = 0
+    last_term: Count = 0
+
+    @property
+    def append(self) -> Append | None:
+        return self.missing if isinstance(self.missing, Append) else None
+
+    def __str__(self) -> str:
+        missing = f": lacks {self.missing}" if self.missing is not None else ""
+        return f"PreVoteReply term={self.term} {'granted' if self.granted else 'refused'}{missing}"
+
+
+class VoteRequest(Message, frozen=True, tag=3):
+    """A request for a vote. `transfer` marks an election requested by the leader, which bypasses leader stickiness."""
+
+    last_index: Count
+    last_term: Count
+    transfer: bool = False
+
+    def __str__(self) -> str:
+        shown = " transfer" if self.transfer else ""
+        return f"VoteRequest term={self.term} last={self.last_term}/{self.last_index}{shown}"
+
+
+class VoteReply(Message, frozen=True, tag=4):
+    term: Count
+    granted: bool
+
+    def __str__(self) -> str:
+        return f"VoteReply term={self.term} {'granted' if self.granted else 'refused'}"
+
+
+ElectionMessage = PreVoteRequest | PreVoteReply | VoteRequest | VoteReply

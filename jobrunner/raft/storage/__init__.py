@@ -1,1 +1,0 @@
-"""Durable storage of a Raft member: log segments and snapshots."""

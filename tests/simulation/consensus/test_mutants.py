@@ -1,0 +1,37 @@
+"""Mutation tests: each mutant omits one Raft rule, and the simulation must detect it within a few seeds.
+
+This shows that the invariant checks are effective. The mutants reproduce bugs from real systems.
+"""
+
+import re
+
+import pytest
+
+from tests.simulation.consensus.mutation_report import INVARIANTS, MUTANTS, PLAYS, Mutant, finding
+from tests.simulation.consensus.scenarios import Play
+
+SEEDS = 20
+UNCHANGED_SEEDS = 8
+
+
+@pytest.mark.parametrize("play", PLAYS)
+def test_unmodified_engine_passes_mutant_scenarios(play: Play) -> None:
+    """Otherwise detecting the mutants would prove nothing."""
+    assert {seed: text for seed in range(1, UNCHANGED_SEEDS + 1) if (text := finding(play, seed))} == {}
+
+
+@pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS.keys())
+def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first violation in the first failing seed must be the expected one."""
+    mutant.install(monkeypatch)
+    seeds = range(mutant.first, mutant.first + SEEDS)
+    found = next((text for seed in seeds if (text := finding(mutant.play, seed))), "nothing")
+    assert found != "nothing"
+    assert re.search(mutant.pattern, found), found
+
+
+@pytest.mark.parametrize("invariant", INVARIANTS)
+def test_each_invariant_is_violated_by_some_mutant(invariant: str) -> None:
+    """A check that has never failed may be vacuous."""
+    mutant = MUTANTS[INVARIANTS[invariant].__name__]
+    assert mutant.pattern, f"no expected failure for {invariant}"

@@ -1,0 +1,268 @@
+"""Tests for the driver: three members on one event loop, with real directories and an in-memory transport."""
+
+import asyncio
+import random
+from pathlib import Path
+
+import pytest
+
+from jobrunner.clock import SystemClock
+from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
+from jobrunner.consensus.core.messages import Append, Entry, EntryKind, Heartbeat, encode_message
+from jobrunner.consensus.driver import Driver
+from jobrunner.consensus.storage.store import Store
+from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
+from jobrunner.ids import MemberId
+from jobrunner.raft.engine import RaftEngine
+from tests.support.raft_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
+
+LONG_TIMEOUTS = ConsensusSettings(
+    heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS)
+)  # No election timeout within a test.
+
+
+def test_new_group_elects_leader_immediately(tmp_path: Path) -> None:
+    """Otherwise an embedded job would wait for an election timeout before starting."""
+
+    async def body(group: Group) -> None:
+        assert (await group.leader()).member == "m1"  # The deadline is half the election timeout.
+
+    play(tmp_path, 3, body, LONG_TIMEOUTS)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_proposals_are_applied_once_and_in_order_on_all_members(tmp_path: Path, count: int) -> None:
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        results = await asyncio.gather(*(leader.propose(add(1)) for _ in range(200)))
+        assert results == list(range(1, 201))
+        await until(lambda: all(machine.total == 200 for machine in group.machines.values()))
+
+    play(tmp_path, count, body)
+
+
+def test_error_returned_by_machine_reaches_only_its_proposer(tmp_path: Path) -> None:
+    """A rejected command is not a failure of the group."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        good, bad = await asyncio.gather(leader.propose(add(1)), leader.propose(add(-1)), return_exceptions=True)
+        assert good == 1 and isinstance(bad, ValueError)
+        assert await leader.propose(add(1)) == 2
+
+    play(tmp_path, 3, body)
+
+
+def test_follower_rejects_proposal_with_leader_hint(tmp_path: Path) -> None:
+    """The failure is definite, so the client can safely retry on the leader."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        follower = next(driver for driver in group.drivers.values() if driver is not leader)
+        await until(lambda: follower.status().leader == leader.member or None)
+        with pytest.raises(NotLeader) as refusal:
+            await follower.propose(add(1))
+        assert refusal.value.fields["leader"] == "h1:1"
+        with pytest.raises(Refused):
+            await leader.propose(bytes(SETTINGS.bulk_bytes_max))
+
+    play(tmp_path, 3, body)
+
+
+def test_killed_leader_is_replaced_and_recovers_from_disk(tmp_path: Path) -> None:
+    """Acknowledged entries survive both the failover and the restart."""
+
+    async def body(group: Group) -> None:
+        first = await group.leader()
+        for number in (1, 2, 3):
+            await first.propose(add(number))
+        await group.kill(first.member)
+        second = await group.leader()
+        assert second.member != first.member
+        assert await second.propose(add(4)) == 10
+        await group.start(first.member)
+        await until(lambda: group.machines[first.member].applied == [1, 2, 3, 4] or None)
+
+    play(tmp_path, 3, body)
+
+
+def test_leader_disconnect_triggers_early_election(tmp_path: Path) -> None:
+    """Otherwise failover after a kill would take a full election timeout."""
+
+    async def body(group: Group) -> None:
+        group.settings = LONG_TIMEOUTS
+        await (await group.leader()).propose(add(1))
+        for member in [member.id for member in group.members]:
+            await group.drivers.pop(member).stop()
+        for member in group.members:
+            await group.start(member.id, campaign=member.master_id == 1)
+        leader = await group.leader()
+        await leader.propose(add(1))  # Followers must know the leader to notice its loss.
+        await group.kill(leader.member)
+        await group.leader()  # The deadline is half the election timeout.
+
+    play(tmp_path, 3, body)
+
+
+def test_leader_without_quorum_returns_unknown_and_steps_down(tmp_path: Path) -> None:
+    """Another leader may still commit the entry, so the failure is not definite."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        group.cut.add(leader.member)
+        with pytest.raises(Unknown):
+            await leader.propose(add(5))
+        assert leader.status().role is not RoleName.LEADER
+        assert group.machines[leader.member].heard[-1][0] == "following"
+        group.cut.clear()
+        await (await group.leader()).propose(add(1))
+
+    play(tmp_path, 3, body)
+
+
+def test_invalid_message_is_rejected_without_effect(tmp_path: Path) -> None:
+    """A peer with another version, or a port scanner, must not crash a master."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        for data in (b"", b"\xff" * 10, b"\x92\x63\x01", encode_message(Heartbeat(1, 0))[:-1]):
+            with pytest.raises(Refused):
+                leader.receive(MemberId("m2"), data)
+        assert await leader.propose(add(1)) == 1
+        assert not group.fatal
+
+    play(tmp_path, 3, body)
+
+
+class BrokenStore(Store):
+    broken = False
+
+    def sync(self) -> None:
+        if self.broken:
+            raise StorageFailed("the disk is gone")
+        super().sync()
+
+
+def test_failed_sync_is_fatal_and_never_acknowledged(tmp_path: Path) -> None:
+    """A retried sync could report lost data as durable."""
+
+    async def run() -> None:
+        group = Group(tmp_path, 1)
+        store = BrokenStore.open(str(tmp_path / "m1"), SETTINGS)
+        assert isinstance(store, BrokenStore)
+        driver = await group.start(MemberId("m1"), store=store)
+        await group.leader()
+        store.broken = True
+        with pytest.raises(Unknown):
+            await driver.propose(add(1))
+        with pytest.raises(Unavailable):
+            await driver.propose(add(1))
+        assert [type(error) for error in group.fatal] == [StorageFailed]
+        assert group.machines[driver.member].total == 0
+        await driver.stop()
+
+    asyncio.run(run())
+
+
+class Explosive(Counter):
+    def apply(self, index: int, epoch: int, data: bytes) -> object:
+        raise ZeroDivisionError
+
+
+def test_exception_raised_by_machine_is_fatal(tmp_path: Path) -> None:
+    """A member that skipped an entry would diverge from the others."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        leader._machine = Explosive()
+        with pytest.raises(Unknown):
+            await leader.propose(add(1))
+        assert [type(error) for error in group.fatal] == [ZeroDivisionError]
+
+    play(tmp_path, 1, body)
+
+
+class Instant(Store):
+    """A store with instant syncs, which it records."""
+
+    said: list[str]
+
+    def sync(self) -> None:
+        self.said.append("sync")
+
+
+class Frozen(SystemClock):
+    """A frozen clock, so that no sync appears slow."""
+
+    now = staticmethod(lambda: 0.0)
+
+
+def test_follower_acknowledges_before_applying(tmp_path: Path) -> None:
+    """The acknowledgement is on the client's critical path; applying on a follower is not."""
+
+    async def run() -> None:
+        group = Group(tmp_path, 3)
+        store = Instant.open(str(tmp_path / "m1"), SETTINGS)
+        assert isinstance(store, Instant)
+        said = store.said = []
+        machine = Counter()
+        machine.applied = said  # type: ignore[assignment]
+        link = Link(group, MemberId("m1"))
+        link.send = lambda to, message, bulk: said.append(str(RaftEngine.decode(message)))  # type: ignore[method-assign]
+        driver = Driver(
+            protocol=RaftEngine,
+            store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),
+            on_fatal=group.fatal.append,
+        )  # fmt: skip
+        await driver.start()
+        for index in (2, 3):
+            entry = Entry(index, 2, EntryKind.DATA, add(index))
+            driver.receive(MemberId("m2"), encode_message(Append(2, index - 1, min(index - 1, 2), index - 1, (entry,))))
+            await until(lambda last=index: f"AppendReply term=2 match={last}" in said)
+        await until(lambda: 2 in said)
+        assert said == ["sync", "AppendReply term=2 match=2", "sync", "AppendReply term=2 match=3", 2]
+        await driver.stop()
+
+    asyncio.run(run())
+
+
+class JumpingClock(SystemClock):
+    skipped = 0.0
+
+    def now(self) -> float:
+        return super().now() + self.skipped
+
+
+def test_resumed_process_does_not_depose_live_leader(tmp_path: Path) -> None:
+    """SIGSTOP, a laptop suspend or a long GC pause is not evidence that the leader failed."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        clock = JumpingClock()
+        member = next(driver.member for driver in group.drivers.values() if driver is not leader)
+        sleeper = group.drivers[member]
+        sleeper._clock = clock
+        await until(lambda: sleeper.status().leader == leader.member or None)
+        epoch = leader.status().epoch
+        for _ in range(5):
+            clock.skipped += 100.0
+            await leader.propose(add(1))
+            await until(lambda: group.machines[member].total == leader.status().applied_index - 2 or None)
+        assert sleeper.status().epoch == epoch and leader.status().role is RoleName.LEADER
+
+    play(tmp_path, 3, body)
+
+
+def test_stop_fails_pending_proposals(tmp_path: Path) -> None:
+    """An unresolved future would hang its caller forever."""
+
+    async def body(group: Group) -> None:
+        leader = await group.leader()
+        waiting = [asyncio.ensure_future(leader.propose(add(1))) for _ in range(3)]
+        await asyncio.sleep(0)
+        await leader.stop()
+        outcomes = await asyncio.gather(*waiting, return_exceptions=True)
+        assert all(isinstance(outcome, Unavailable) or outcome == place for place, outcome in enumerate(outcomes, 1))
+
+    play(tmp_path, 1, body)
