@@ -1,0 +1,73 @@
+"""The messages of ballot leader election and of the prepare phase. `term` is the sender's promised ballot."""
+
+from jobrunner.consensus.core.messages import Append, Count, Member, Message, SnapshotChunk
+
+
+class Report(Message, frozen=True):
+    """A message that states where the sender's log ends. `last_term` is its accepted round."""
+
+    last_index: Count
+    last_term: Count
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """A sort key: the greater log is the more up-to-date one."""
+        return self.last_term, self.last_index
+
+    def __str__(self) -> str:
+        return f"{type(self).__name__} ballot={self.term} last={self.last_term}/{self.last_index}"
+
+
+class BallotRequest(Report, frozen=True, tag=21):
+    """The heartbeat of a member that is looking for a leader. It does not change anyone's ballot."""
+
+
+class BallotReply(Report, frozen=True, tag=22):
+    """The response to a BallotRequest, which proves that the link works in both directions."""
+
+    available: bool  # The sender neither has a leader nor expects one, and could make a promise.
+    quorum_connected: bool
+    voters: tuple[Member, ...]  # According to the sender's log.
+    election_quorum: Count
+
+    def __str__(self) -> str:
+        state = "quorum-connected" if self.quorum_connected else "available" if self.available else "busy"
+        return f"{Report.__str__(self)} {state}"
+
+
+class Prepare(Report, frozen=True, tag=23):
+    """A request to reject all ballots below `term`."""
+
+
+class Promise(Report, frozen=True, tag=24):
+    """A durable promise. The sender's log cannot change until it hears of a leader or a higher ballot."""
+
+    decided: Count
+
+
+class Fetch(Message, frozen=True, tag=25):
+    """A request for the next piece of a promised log. The fields after `term` are a `suffix.Position`."""
+
+    after_index: Count
+    after_term: Count
+    snapshot_index: Count
+    offset: Count
+
+    def __str__(self) -> str:
+        return f"Fetch ballot={self.term} after={self.after_term}/{self.after_index}"
+
+
+class Suffix(Message, frozen=True, tag=26):
+    """The response to Fetch."""
+
+    piece: Append | SnapshotChunk
+
+    @property
+    def append(self) -> Append | None:
+        return self.piece.append
+
+    def __str__(self) -> str:
+        return f"Suffix {self.piece}"
+
+
+ElectionMessage = BallotRequest | BallotReply | Prepare | Promise | Fetch | Suffix
