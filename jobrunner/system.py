@@ -64,15 +64,15 @@ def _libc() -> Any:
 # --- starting and terminating processes -------------------------------------------------------------------------------
 
 
-def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = (), may_fork: bool = True) -> int:
+def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = ()) -> int:
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
-    The caller must close its copies of those sockets. The sockets in `close` are closed in the child. Without
-    `may_fork`, the child is a fresh interpreter on Linux too.
+    The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
+    fork if `can_fork`, and a fresh interpreter otherwise.
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    if not (LINUX and may_fork):
+    if not can_fork():
         return os.posix_spawn(sys.executable, _python_command(main), {**os.environ, "PYTHONHASHSEED": _hash_seed()})
     _libc()
     pid = os.fork()
@@ -81,6 +81,21 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
             sock.close()
         main()
     return pid
+
+
+def can_fork() -> bool:
+    """Return whether a fork of this process is safe. It would never get the locks that other threads hold.
+
+    The thread pools of NumPy and Arrow, and Arrow's allocator, reset themselves in a fork. The pools do not name their
+    threads. The runtimes of Rust libraries, gRPC and the AWS SDK do, and they do not survive a fork.
+    """
+    if not LINUX or len(sys._current_frames()) > 1:
+        return False
+    names = set()
+    for thread in os.listdir("/proc/self/task"):
+        with contextlib.suppress(OSError):  # The thread has just exited.
+            names.add(Path(f"/proc/self/task/{thread}/comm").read_bytes())
+    return len(names - {b"jemalloc_bg_thd\n"}) == 1
 
 
 def _python_command(main: Callable[[], None]) -> list[str]:

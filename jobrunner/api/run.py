@@ -6,7 +6,6 @@ the job is validated and planned. Ctrl-C kills the job before stopping the clust
 
 import contextlib
 import logging
-import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
@@ -21,7 +20,6 @@ from jobrunner.api.definition import JobDefinition
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, add_resume_note, result_for_python
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
-from jobrunner.formats.registry import is_table
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus, Keeping
 from jobrunner.protocol.values import ResourceRequest
@@ -76,7 +74,7 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
             end = run_embedded(on_ray, built, notebook_progress())
         return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
-    launcher = prefork_embedded(may_fork=not _has_table_threads(job))
+    launcher = prefork_embedded()
     try:
         settings = resolve_settings(launch["settings"])
         request = make_request(job, **options)
@@ -89,12 +87,6 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         built = prepare_embedded(cluster, job, request, settings, workers=workers, slots=slots)
         end = run_embedded(cluster, built, notebook_progress())
     return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
-
-
-def _has_table_threads(job: JobDefinition) -> bool:
-    """Return True if the job uses tables and this process may have started their libraries, which fail in a fork."""
-    formats = (job.output_format, *(source.format for source in job.sources))
-    return bool({"deltalake", "pyiceberg"} & sys.modules.keys()) and any(map(is_table, formats))
 
 
 def prepare_embedded(

@@ -172,11 +172,11 @@ def _delete_killed_runs(limits: ResumeSection) -> None:
     expire(cache_store().url, limits)
 
 
-def prefork_embedded(*, may_fork: bool = True) -> EmbeddedLauncher:
-    """Fork the fork server and the supervisor. Call this before the process has an event loop or threads.
+def prefork_embedded() -> EmbeddedLauncher:
+    """Fork the fork server and the supervisor. Call this before the process has an event loop.
 
     Modules needed by the daemons and the client are imported between the two forks, so that the children share them.
-    Without `may_fork`, both children are fresh interpreters.
+    If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
     """
     from jobrunner.gc_pause import gc_paused
     from jobrunner.runtime.loading.importing import refuse_during_import
@@ -187,12 +187,13 @@ def prefork_embedded(*, may_fork: bool = True) -> EmbeddedLauncher:
         from jobrunner.worker.process.forkserver import start_fork_server
         from jobrunner.worker.process.processes import run_child
 
-    fork_server = start_fork_server(one_job=True, may_fork=may_fork)
-    with gc_paused():
-        _import_for_children()
+    fork_server = start_fork_server(one_job=True)
+    if system.can_fork():
+        with gc_paused():
+            _import_for_children()
     ours, theirs = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, theirs, fork_server))
-    pid = system.start_process(main, close=[ours], may_fork=may_fork)
+    pid = system.start_process(main, close=[ours])
     theirs.close()
     fork_server.close()
     os.set_inheritable(ours.fileno(), False)
@@ -206,21 +207,20 @@ def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle") ->
 
 
 def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
-    """Close the socket to stop the supervisor, and wait for it and the fork server.
+    """Close the socket to stop the supervisor, and wait for it and the fork server, which exits with its worker.
 
-    The fork server exits with its worker, and is killed if it does not.
+    Either one is killed if it does not exit in time. The supervisor's children then die with it.
     """
     with contextlib.suppress(OSError):
         supervisor.shutdown(socket.SHUT_RDWR)  # Wakes the thread of `on_crash_loop`.
     supervisor.close()
-    with contextlib.suppress(ChildProcessError):
-        os.waitpid(pids[0], 0)
-    deadline = time.monotonic() + _STOP_S
-    with contextlib.suppress(ChildProcessError, ProcessLookupError):
-        while os.waitpid(pids[1], os.WNOHANG) == (0, 0):
-            if time.monotonic() > deadline:
-                os.kill(pids[1], signal.SIGKILL)
-            time.sleep(0.005)
+    for pid, timeout_s in zip(pids, (3 * _STOP_S, _STOP_S), strict=True):
+        deadline = time.monotonic() + timeout_s
+        with contextlib.suppress(ChildProcessError, ProcessLookupError):
+            while os.waitpid(pid, os.WNOHANG) == (0, 0):
+                if time.monotonic() > deadline:
+                    os.kill(pid, signal.SIGKILL)
+                time.sleep(0.001)
 
 
 @contextlib.contextmanager

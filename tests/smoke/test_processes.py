@@ -95,3 +95,40 @@ def test_new_processes_hash_strings_identically() -> None:
     env = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
     first, second = subprocess.check_output([sys.executable, "-c", code], env=env).split()
     assert first == second
+
+
+THREADED = """
+import os, sys, threading
+from jobrunner import Job, Sum
+
+lock, held = threading.Lock(), threading.Event()
+
+def hold():
+    with lock:
+        held.set()
+        threading.Event().wait()
+
+if __name__ == "__main__":
+    threading.Thread(target=hold, daemon=True).start()
+    held.wait()
+    os.register_at_fork(after_in_child=lambda: lock.locked() and os._exit(1))  # Stands for a fork that needs the lock.
+    print(*Job(map=lambda line: [(line, 1)], reduce=Sum()).run(input="in.txt", output="out", masters=1).results())
+"""
+
+
+def test_job_runs_while_another_thread_holds_a_lock(tmp_path: Path) -> None:
+    """In a fork, the lock would stay held forever."""
+    (tmp_path / "in.txt").write_text("a\na\n")
+    (tmp_path / "main.py").write_text(THREADED)
+    assert subprocess.check_output([sys.executable, "main.py"], cwd=tmp_path, text=True).split() == ["a", "2"]
+
+
+@pytest.mark.skipif(not system.LINUX, reason="only Linux forks")
+def test_threads_of_native_libraries_prevent_forks_unless_known_to_be_safe() -> None:
+    code = (
+        "import ctypes, numpy, pyarrow; from jobrunner import system; print(system.can_fork())\n"
+        "libc, thread = ctypes.CDLL(None), ctypes.c_ulong()\n"
+        "libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)\n"
+        "libc.pthread_setname_np(thread, b'some-runtime'); print(system.can_fork())"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["True", "False"]

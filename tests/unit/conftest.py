@@ -5,13 +5,16 @@ from collections.abc import Iterator
 
 import pytest
 
+from jobrunner import system
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
 @pytest.fixture
 def fork_server() -> Iterator[ForkServerHandle]:
     """Start a base fork server for the duration of one test."""
-    handle = start_fork_server()
+    with pytest.MonkeyPatch.context() as patch:  # The thread of pytest-xdist is harmless, and forks are much faster.
+        patch.setattr(system, "can_fork", lambda: system.LINUX)
+        handle = start_fork_server()
     yield handle
     handle.close()
     gc.unfreeze()

@@ -57,7 +57,7 @@ class ForkServerHandle(msgspec.Struct, frozen=True):
         self.socket.close()
 
 
-def start_fork_server(*, one_job: bool = False, may_fork: bool = True) -> ForkServerHandle:
+def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
     """Fork the base fork server, which imports its modules in parallel with the caller.
 
     Call this before the process has an event loop or threads. With `one_job`, rarely needed modules are not preloaded.
@@ -66,7 +66,7 @@ def start_fork_server(*, one_job: bool = False, may_fork: bool = True) -> ForkSe
     _check_numpy()
     ours, theirs = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, theirs, one_job=one_job))
-    pid = system.start_process(main, may_fork=may_fork)
+    pid = system.start_process(main)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
 
