@@ -21,7 +21,7 @@ from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.ids import MemberId
 from jobrunner.paxos import prepare
 from jobrunner.paxos.messages import BallotReply, BallotRequest
-from jobrunner.paxos.state import Electing, PaxosState
+from jobrunner.paxos.state import Electing, PaxosState, Preparing
 
 BALLOTS_PER_ROUND = MEMBERS_MAX + 1  # One for each rank, so that simultaneous candidates do not split the promises.
 EXPIRY_HEARTBEATS = 4  # A peer that is silent for this long counts as disconnected.
@@ -56,9 +56,11 @@ def request_ballot(me: PaxosState, member: MemberId) -> None:
 
 
 def on_request(me: PaxosState, sender: MemberId) -> None:
+    if not me.can_promise:  # A reply would count toward the quorum of a handover.
+        return
     role = me.role
-    available = me.can_promise and isinstance(role, Follower | Electing) and not me.has_live_leader()
-    connected = available and isinstance(role, Electing) and role.connected_ms is not None
+    available = isinstance(role, Follower | Electing) and not me.has_live_leader()
+    connected = isinstance(role, Preparing) or (isinstance(role, Electing) and role.connected_ms is not None)
     voters = tuple(me.voters.values())
     reply = BallotReply(me.term, me.log.last_index, me.log.last_term, available, connected, voters, me.quorums.election)
     me.send(sender, reply)

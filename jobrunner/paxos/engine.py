@@ -50,8 +50,8 @@ class PaxosEngine(PaxosState, Engine):
         match self.role:
             case Electing():
                 ballot_election.request_ballot(self, member)
-            case Preparing() as role if member in self.voters:
-                prepare.request_promise(self, role, member)
+            case Preparing() if member in self.voters:
+                prepare.request_promise(self, member)
 
     def on_handover(self) -> None:
         ballot_election.start_handover(self)
@@ -65,8 +65,8 @@ class PaxosEngine(PaxosState, Engine):
     def on_election_message(self, sender: MemberId, message: Message) -> None:
         role = self.role
         match message:
-            case BallotRequest() | Prepare() if sender not in self.members and message.end <= self.log_end:
-                pass  # The sender was removed. Only a more up-to-date log than the local one could make it a member.
+            case BallotRequest() | Prepare() if self._is_removed(sender) and message.end <= self.log_end:
+                pass  # Only a more up-to-date log than the local one could make the sender a member.
             case BallotRequest():
                 ballot_election.on_request(self, sender)
             case BallotReply():
@@ -79,3 +79,7 @@ class PaxosEngine(PaxosState, Engine):
                 prepare.on_promise(self, role, sender, message)
             case Suffix() if isinstance(role, Preparing) and message.term == self.term:
                 prepare.on_suffix(self, role, sender, message)
+
+    def _is_removed(self, member: MemberId) -> bool:
+        """Return whether `member` is unknown or removed for good. An uncommitted removal may be rolled back."""
+        return member not in self.members and member not in self.log.memberships.at(self.commit_index).members

@@ -23,10 +23,10 @@ class BallotRequest(Report, frozen=True, tag=21):
 
 
 class BallotReply(Report, frozen=True, tag=22):
-    """The response to a BallotRequest, which proves that the link works in both directions."""
+    """The response to a BallotRequest. It proves that the link works both ways, and that the sender can promise."""
 
-    available: bool  # The sender neither has a leader nor expects one, and could make a promise.
-    quorum_connected: bool
+    available: bool  # The sender neither has a leader nor expects one.
+    quorum_connected: bool  # Still true while it prepares, because a slow disk delays its Prepare.
     voters: tuple[Member, ...]  # According to the sender's log.
     election_quorum: Count
 

@@ -45,6 +45,7 @@ def on_prepare(me: PaxosState, sender: MemberId, message: Prepare) -> None:
     if message.term > me.term:
         me.become_follower(None)
         me.enter_term(message.term)
+    if me.vote is None:  # A reply from another acceptor may have announced the ballot first.
         me.vote = sender
     if _has_promised(me, sender):
         me.role = Promised(me.election_deadline())
@@ -78,7 +79,10 @@ def start(me: PaxosState, ballot: int, recipients: tuple[MemberId, ...]) -> None
 
 
 def retry(me: PaxosState, role: Preparing) -> None:
-    """Send the requests that are unanswered, or give up after an election timeout without progress."""
+    """Repeat the requests, or give up after an election timeout without progress.
+
+    Members that have promised are asked again, so that they do not elect someone else during a long adoption.
+    """
     settings = me.settings
     if me.installing and not me.is_save_stalled():
         role.progress_ms = me.now_ms
@@ -87,14 +91,14 @@ def retry(me: PaxosState, role: Preparing) -> None:
         return
     role.deadline_ms = me.now_ms + settings.heartbeat_ms
     for member in dict.fromkeys((*me.voters, *role.recipients)):
-        request_promise(me, role, member)
+        request_promise(me, member)
     if me.now_ms - role.fetched_ms >= min(REFETCH_HEARTBEATS * settings.heartbeat_ms, settings.election_ms // 2):
         role.donor = None
     advance(me, role)
 
 
-def request_promise(me: PaxosState, role: Preparing, member: MemberId) -> None:
-    if member != me.member and member not in role.promises:
+def request_promise(me: PaxosState, member: MemberId) -> None:
+    if member != me.member:
         me.send_after_save(member, Prepare(me.term, me.log.last_index, me.log.last_term))
 
 

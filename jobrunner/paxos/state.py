@@ -18,7 +18,7 @@ class Electing(Contender):
 
 
 class Preparing(Contender):
-    """A member that collects promises for its own ballot. It repeats unanswered requests at each deadline."""
+    """A member that collects promises for its own ballot. It repeats its requests at each deadline."""
 
     recipients: tuple[MemberId, ...]  # Members to ask besides the voters of its log.
     progress_ms: int  # When it started, or last received something new.

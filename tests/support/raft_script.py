@@ -1,4 +1,4 @@
-"""A runner for text scripts on a `RaftGroup`. Each entry is a command, a line of dashes, and the expected output.
+"""A runner for text scripts on a `ManualGroup`. Each entry is a command, a line of dashes, and the expected output.
 
     members N [BYTES]             a new group of N, nothing in flight; at most BYTES of entries per append
     log M TERM...                 restart M with the first entry and one entry for each TERM
@@ -25,12 +25,12 @@ from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.ready import HardState
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import MemberId
-from tests.support.raft_group import SETTINGS, InFlight, RaftGroup, describe_role
+from tests.support.consensus_group import SETTINGS, InFlight, ManualGroup, describe_role
 
 
 class RaftScript:
     def __init__(self) -> None:
-        self.group = RaftGroup(1)
+        self.group = ManualGroup(1)
 
     def run(self, line: str) -> str:
         """Run one command and return its output."""
@@ -43,7 +43,7 @@ class RaftScript:
         return "\n".join((lines or []) + self.group.trace) or "ok"
 
     def do_members(self, count: str, append_bytes_max: str = "65536") -> None:
-        self.group = RaftGroup(int(count), replace(SETTINGS, append_bytes_max=int(append_bytes_max)))
+        self.group = ManualGroup(int(count), replace(SETTINGS, append_bytes_max=int(append_bytes_max)))
 
     def do_log(self, member: str, *terms: str) -> None:
         self.group.set_log(MemberId(member), [int(term) for term in terms])

@@ -408,8 +408,8 @@ def status_of(engine: Engine) -> ConsensusStatus:
 
 
 def _behind(engine: Engine) -> int:
-    waiting = engine.commit_index - engine.applied_index
-    return max(waiting, engine.role.behind) if isinstance(engine.role, Follower) else waiting
+    leader_commit = engine.role.leader_commit if isinstance(engine.role, Follower) else 0
+    return max(engine.commit_index, leader_commit) - engine.applied_index
 
 
 def _role_of(engine: Engine) -> RoleName:

@@ -18,8 +18,11 @@ from jobrunner.errors import CorruptData
 from jobrunner.ids import MemberId
 
 
-def accept_leader(me: MemberState, sender: MemberId) -> None:
-    """Accept `sender` as the leader of this term. Raises CorruptData if this member is the leader itself."""
+def accept_leader(me: MemberState, sender: MemberId, commit: int = 0) -> None:
+    """Accept `sender` as the leader of this term, which has committed at least up to `commit`.
+
+    Raises CorruptData if this member is the leader itself.
+    """
     role = me.role
     if isinstance(role, Leader):
         raise CorruptData(
@@ -31,12 +34,12 @@ def accept_leader(me: MemberState, sender: MemberId) -> None:
         role.deadline_ms = me.election_deadline()
     else:
         me.become_follower(sender)
+    if isinstance(me.role, Follower):
+        me.role.leader_commit = max(me.role.leader_commit, commit)
 
 
 def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
-    accept_leader(me, sender)
-    if isinstance(me.role, Follower):
-        me.role.behind = max(0, message.commit - message.prev_index - len(message.entries))
+    accept_leader(me, sender, message.commit)
     if me.installing:
         return
     if message.prev_index < me.commit_index:  # A stale message. Committed entries are identical everywhere.
@@ -57,7 +60,7 @@ def add_entries(me: MemberState, message: Append) -> None:
 
 
 def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk) -> None:
-    accept_leader(me, sender)
+    accept_leader(me, sender, message.index)
     if me.installing:
         return
     if add_chunk(me, message):

@@ -23,7 +23,7 @@ from jobrunner.consensus.core.messages import (
     config_entry,
 )
 from jobrunner.consensus.core.progress import Progress, ProgressState
-from jobrunner.consensus.core.quorums import quorum_index, quorums_during_change, quorums_of
+from jobrunner.consensus.core.quorums import quorum_index, quorums_during_change
 from jobrunner.consensus.core.ready import Send
 from jobrunner.consensus.core.roles import Leader, Leaving, Transfer
 from jobrunner.consensus.core.snapshot import read_chunk
@@ -195,13 +195,12 @@ def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: 
 
     Removing an unresponsive member needs no election quorum, because it is the way to regain one.
     """
-    voters, commit_quorum = [voter.id for voter in after.voters], me.settings.commit_quorum
+    voters = [voter.id for voter in after.voters]
     since_ms = me.now_ms - me.settings.election_ms
     heard = {me.member, *(one for one, progress in role.progress.items() if progress.heard_ms >= since_ms)}
     responsive = len(heard.intersection(voters))
-    needed = quorums_during_change(len(me.voters), len(voters), commit_quorum).commit
-    if member in heard:
-        needed = max(needed, quorums_of(len(voters), commit_quorum).election)
+    quorums = quorums_during_change(len(me.voters), len(voters), me.settings.commit_quorum)
+    needed = max(quorums.commit, quorums.election) if member in heard else quorums.commit
     if responsive < needed:
         raise QuorumAtRisk(
             f"of the {len(voters)} voters after this change, only {responsive} respond, but {needed} are needed",
@@ -343,8 +342,7 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
             entries = me.log.slice(first, last, settings.bulk_bytes_max)
     prev_term = me.log.term_at(prev)
     assert prev_term is not None, (prev, me.log.first_index)
-    commit = min(me.commit_index, prev + len(entries))
-    me.send_now.append(Send(member, Append(me.term, prev, prev_term, commit, tuple(entries)), bulk))
+    me.send_now.append(Send(member, Append(me.term, prev, prev_term, me.commit_index, tuple(entries)), bulk))
     if entries or progress.state is ProgressState.PROBE:
         size = sum(entry.size for entry in entries)
         progress.sent(prev + len(entries), bytes=size, bulk=bulk, now_ms=me.now_ms)

@@ -77,7 +77,7 @@ class Append(Message, frozen=True, tag=5):
 
     prev_index: Count
     prev_term: Count
-    commit: Count
+    commit: Count  # May be beyond `entries`, which shows a follower how far behind it is.
     entries: tuple[Entry, ...]
 
     @property

@@ -64,7 +64,7 @@ class Follower(msgspec.Struct):
     leader: MemberId | None = None
     heard_ms: int = 0  # Time of the leader's last message.
     disconnected: bool = False  # The connection to the leader closed, and no message has arrived since.
-    behind: int = 0  # Committed entries beyond the leader's last append.
+    leader_commit: int = 0  # The leader's commit index, as far as known. It may be beyond the local log.
 
 
 class Contender(msgspec.Struct):

@@ -6,11 +6,8 @@ import msgspec
 import pytest
 
 from jobrunner.consensus.core import follower
-from jobrunner.consensus.core import leader as replication
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.messages import Append, AppendReply, Heartbeat, Message, SnapshotChunk, SnapshotReply
-from jobrunner.consensus.core.progress import Progress
-from jobrunner.consensus.core.ready import Send
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, SnapshotReader
 from jobrunner.consensus.core.state import MemberState
 from jobrunner.ids import MemberId
@@ -45,22 +42,12 @@ def commit_not_bounded_by_match(patch: pytest.MonkeyPatch) -> None:
     """Adopt the leader's commit index beyond the verified log prefix (thesis, figure 3.1)."""
     real = follower.on_append
 
-    def append_to(me: MemberState, member: MemberId, progress: Progress, *, first: int, last: int) -> bool:
-        sent = real_append_to(me, member, progress, first=first, last=last)
-        if sent:
-            send = me.send_now[-1]
-            message = msgspec.structs.replace(send.message, commit=me.commit_index)
-            me.send_now[-1] = Send(send.to, message, send.bulk)
-        return sent
-
     def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
         fits = message.prev_index >= me.commit_index and me.log.matches(message.prev_index, message.prev_term)
         real(me, sender, message)
         if fits:
             me.commit_index = max(me.commit_index, min(message.commit, me.log.last_index))
 
-    real_append_to = replication._append_to
-    patch.setattr(replication, "_append_to", append_to)
     patch.setattr(follower, "on_append", on_append)
 
 

@@ -7,31 +7,33 @@ from pathlib import Path
 import pytest
 
 from jobrunner.clock import SystemClock
+from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Append, Entry, EntryKind, Heartbeat, encode_message
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import Store
 from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import MemberId
-from jobrunner.raft.engine import RaftEngine
-from tests.support.raft_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
+from tests.support.consensus_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
 LONG_TIMEOUTS = ConsensusSettings(
     heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS)
 )  # No election timeout within a test.
 
 
-def test_new_group_elects_leader_immediately(tmp_path: Path) -> None:
+def test_new_group_elects_leader_immediately(protocol: type[Engine], tmp_path: Path) -> None:
     """Otherwise an embedded job would wait for an election timeout before starting."""
 
     async def body(group: Group) -> None:
         assert (await group.leader()).member == "m1"  # The deadline is half the election timeout.
 
-    play(tmp_path, 3, body, LONG_TIMEOUTS)
+    play(protocol, tmp_path, 3, body, LONG_TIMEOUTS)
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_proposals_are_applied_once_and_in_order_on_all_members(tmp_path: Path, count: int) -> None:
+def test_proposals_are_applied_once_and_in_order_on_all_members(
+    protocol: type[Engine], tmp_path: Path, count: int
+) -> None:
 
     async def body(group: Group) -> None:
         leader = await group.leader()
@@ -39,10 +41,10 @@ def test_proposals_are_applied_once_and_in_order_on_all_members(tmp_path: Path, 
         assert results == list(range(1, 201))
         await until(lambda: all(machine.total == 200 for machine in group.machines.values()))
 
-    play(tmp_path, count, body)
+    play(protocol, tmp_path, count, body)
 
 
-def test_error_returned_by_machine_reaches_only_its_proposer(tmp_path: Path) -> None:
+def test_error_returned_by_machine_reaches_only_its_proposer(protocol: type[Engine], tmp_path: Path) -> None:
     """A rejected command is not a failure of the group."""
 
     async def body(group: Group) -> None:
@@ -51,10 +53,10 @@ def test_error_returned_by_machine_reaches_only_its_proposer(tmp_path: Path) -> 
         assert good == 1 and isinstance(bad, ValueError)
         assert await leader.propose(add(1)) == 2
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_follower_rejects_proposal_with_leader_hint(tmp_path: Path) -> None:
+def test_follower_rejects_proposal_with_leader_hint(protocol: type[Engine], tmp_path: Path) -> None:
     """The failure is definite, so the client can safely retry on the leader."""
 
     async def body(group: Group) -> None:
@@ -67,10 +69,10 @@ def test_follower_rejects_proposal_with_leader_hint(tmp_path: Path) -> None:
         with pytest.raises(Refused):
             await leader.propose(bytes(SETTINGS.bulk_bytes_max))
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_killed_leader_is_replaced_and_recovers_from_disk(tmp_path: Path) -> None:
+def test_killed_leader_is_replaced_and_recovers_from_disk(protocol: type[Engine], tmp_path: Path) -> None:
     """Acknowledged entries survive both the failover and the restart."""
 
     async def body(group: Group) -> None:
@@ -84,10 +86,10 @@ def test_killed_leader_is_replaced_and_recovers_from_disk(tmp_path: Path) -> Non
         await group.start(first.member)
         await until(lambda: group.machines[first.member].applied == [1, 2, 3, 4] or None)
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_leader_disconnect_triggers_early_election(tmp_path: Path) -> None:
+def test_leader_disconnect_triggers_early_election(protocol: type[Engine], tmp_path: Path) -> None:
     """Otherwise failover after a kill would take a full election timeout."""
 
     async def body(group: Group) -> None:
@@ -102,10 +104,10 @@ def test_leader_disconnect_triggers_early_election(tmp_path: Path) -> None:
         await group.kill(leader.member)
         await group.leader()  # The deadline is half the election timeout.
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_leader_without_quorum_returns_unknown_and_steps_down(tmp_path: Path) -> None:
+def test_leader_without_quorum_returns_unknown_and_steps_down(protocol: type[Engine], tmp_path: Path) -> None:
     """Another leader may still commit the entry, so the failure is not definite."""
 
     async def body(group: Group) -> None:
@@ -118,10 +120,10 @@ def test_leader_without_quorum_returns_unknown_and_steps_down(tmp_path: Path) ->
         group.cut.clear()
         await (await group.leader()).propose(add(1))
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_invalid_message_is_rejected_without_effect(tmp_path: Path) -> None:
+def test_invalid_message_is_rejected_without_effect(protocol: type[Engine], tmp_path: Path) -> None:
     """A peer with another version, or a port scanner, must not crash a master."""
 
     async def body(group: Group) -> None:
@@ -132,7 +134,7 @@ def test_invalid_message_is_rejected_without_effect(tmp_path: Path) -> None:
         assert await leader.propose(add(1)) == 1
         assert not group.fatal
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
 class BrokenStore(Store):
@@ -144,11 +146,11 @@ class BrokenStore(Store):
         super().sync()
 
 
-def test_failed_sync_is_fatal_and_never_acknowledged(tmp_path: Path) -> None:
+def test_failed_sync_is_fatal_and_never_acknowledged(protocol: type[Engine], tmp_path: Path) -> None:
     """A retried sync could report lost data as durable."""
 
     async def run() -> None:
-        group = Group(tmp_path, 1)
+        group = Group(tmp_path, 1, SETTINGS, protocol)
         store = BrokenStore.open(str(tmp_path / "m1"), SETTINGS)
         assert isinstance(store, BrokenStore)
         driver = await group.start(MemberId("m1"), store=store)
@@ -170,7 +172,7 @@ class Explosive(Counter):
         raise ZeroDivisionError
 
 
-def test_exception_raised_by_machine_is_fatal(tmp_path: Path) -> None:
+def test_exception_raised_by_machine_is_fatal(protocol: type[Engine], tmp_path: Path) -> None:
     """A member that skipped an entry would diverge from the others."""
 
     async def body(group: Group) -> None:
@@ -180,7 +182,7 @@ def test_exception_raised_by_machine_is_fatal(tmp_path: Path) -> None:
             await leader.propose(add(1))
         assert [type(error) for error in group.fatal] == [ZeroDivisionError]
 
-    play(tmp_path, 1, body)
+    play(protocol, tmp_path, 1, body)
 
 
 class Instant(Store):
@@ -198,7 +200,7 @@ class Frozen(SystemClock):
     now = staticmethod(lambda: 0.0)
 
 
-def test_follower_acknowledges_before_applying(tmp_path: Path) -> None:
+def test_follower_acknowledges_before_applying(protocol: type[Engine], tmp_path: Path) -> None:
     """The acknowledgement is on the client's critical path; applying on a follower is not."""
 
     async def run() -> None:
@@ -209,9 +211,9 @@ def test_follower_acknowledges_before_applying(tmp_path: Path) -> None:
         machine = Counter()
         machine.applied = said  # type: ignore[assignment]
         link = Link(group, MemberId("m1"))
-        link.send = lambda to, message, bulk: said.append(str(RaftEngine.decode(message)))  # type: ignore[method-assign]
+        link.send = lambda to, message, bulk: said.append(str(protocol.decode(message)))  # type: ignore[method-assign]
         driver = Driver(
-            protocol=RaftEngine,
+            protocol=protocol,
             store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),
             on_fatal=group.fatal.append,
         )  # fmt: skip
@@ -234,7 +236,7 @@ class JumpingClock(SystemClock):
         return super().now() + self.skipped
 
 
-def test_resumed_process_does_not_depose_live_leader(tmp_path: Path) -> None:
+def test_resumed_process_does_not_depose_live_leader(protocol: type[Engine], tmp_path: Path) -> None:
     """SIGSTOP, a laptop suspend or a long GC pause is not evidence that the leader failed."""
 
     async def body(group: Group) -> None:
@@ -251,10 +253,10 @@ def test_resumed_process_does_not_depose_live_leader(tmp_path: Path) -> None:
             await until(lambda: group.machines[member].total == leader.status().applied_index - 2 or None)
         assert sleeper.status().epoch == epoch and leader.status().role is RoleName.LEADER
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_stop_fails_pending_proposals(tmp_path: Path) -> None:
+def test_stop_fails_pending_proposals(protocol: type[Engine], tmp_path: Path) -> None:
     """An unresolved future would hang its caller forever."""
 
     async def body(group: Group) -> None:
@@ -265,4 +267,4 @@ def test_stop_fails_pending_proposals(tmp_path: Path) -> None:
         outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         assert all(isinstance(outcome, Unavailable) or outcome == place for place, outcome in enumerate(outcomes, 1))
 
-    play(tmp_path, 1, body)
+    play(protocol, tmp_path, 1, body)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, Members, RoleName
 from jobrunner.consensus.core.membership import Remove
 from jobrunner.consensus.core.messages import Member
@@ -13,7 +14,7 @@ from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import init_store
 from jobrunner.errors import ChangePending, MemberBehind, MemberRefused, NotLeader, QuorumAtRisk, Refused
 from jobrunner.ids import MemberId
-from tests.support.raft_drivers import SETTINGS, Group, add, play, until
+from tests.support.consensus_drivers import SETTINGS, Group, add, play, until
 
 M1, M2, M3, NEW = MemberId("m1"), MemberId("m2"), MemberId("m3"), MemberId("m4")
 NEWCOMER = Member(NEW, 4, "h4:1")
@@ -43,7 +44,7 @@ def ids(members: tuple[Member, ...]) -> set[MemberId]:
     return {member.id for member in members}
 
 
-def test_dead_member_is_replaced_by_new_one(tmp_path: Path) -> None:
+def test_dead_member_is_replaced_by_new_one(protocol: type[Engine], tmp_path: Path) -> None:
     """The group stays available while a learner is added and promoted and the dead member is removed."""
 
     async def body(group: Group) -> None:
@@ -62,15 +63,15 @@ def test_dead_member_is_replaced_by_new_one(tmp_path: Path) -> None:
         assert await (await group.leader()).propose(add(1)) == 3
         assert not group.fatal
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_new_learner_receives_snapshot_from_idle_leader(tmp_path: Path) -> None:
+def test_new_learner_receives_snapshot_from_idle_leader(protocol: type[Engine], tmp_path: Path) -> None:
     """openraft#1828: replication must start even if there are no new entries."""
     settings = ConsensusSettings(heartbeat_ms=20, election_ms=150, snapshot_entries=10, trailing_entries=0)
 
     async def run() -> None:
-        group = Group(tmp_path, 1, settings)
+        group = Group(tmp_path, 1, settings, protocol)
         try:
             leader = await group.start(M1, campaign=True)
             await group.leader()
@@ -92,7 +93,7 @@ def test_new_learner_receives_snapshot_from_idle_leader(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_leader_removing_itself_hands_over_immediately(tmp_path: Path) -> None:
+def test_leader_removing_itself_hands_over_immediately(protocol: type[Engine], tmp_path: Path) -> None:
     """Under load, no acknowledged write is lost, and the removed member does not disrupt the term afterwards."""
 
     async def body(group: Group) -> None:
@@ -109,10 +110,10 @@ def test_leader_removing_itself_hands_over_immediately(tmp_path: Path) -> None:
         with pytest.raises(NotLeader):
             await leader.propose(add(1))
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_invalid_membership_changes_are_rejected(tmp_path: Path) -> None:
+def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_path: Path) -> None:
     """Each case has its own error, so that tools can suggest a fix."""
 
     async def body(group: Group) -> None:
@@ -140,7 +141,7 @@ def test_invalid_membership_changes_are_rejected(tmp_path: Path) -> None:
         with pytest.raises(QuorumAtRisk):
             await leader.remove(others[1])
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
 def _silent(leader: Driver, member: MemberId) -> bool:

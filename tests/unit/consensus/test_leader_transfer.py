@@ -5,15 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import RoleName
 from jobrunner.consensus.core.messages import Heartbeat, HeartbeatReply, TimeoutNow, encode_message
-from jobrunner.consensus.core.roles import Follower, Leader, ReadIndexQueue, ReadReady
+from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadReady
 from jobrunner.errors import NotLeader, Refused, Unavailable, Unknown
 from jobrunner.ids import MemberId
-from jobrunner.raft.messages import VoteRequest
-from jobrunner.raft.state import Candidate
-from tests.support.raft_drivers import SETTINGS, Group, add, play, until
-from tests.support.raft_group import RaftGroup
+from tests.support.consensus_drivers import SETTINGS, Group, add, play, until
+from tests.support.consensus_group import ManualGroup
 
 M1, M2, M3 = MemberId("m1"), MemberId("m2"), MemberId("m3")
 
@@ -42,9 +41,9 @@ def test_heartbeat_starts_new_round_while_one_is_pending() -> None:
     assert reads.confirmed(2) == [ReadReady(1, 5), ReadReady(2, 6)]
 
 
-def test_pending_read_is_dropped_when_leadership_ends() -> None:
+def test_pending_read_is_dropped_when_leadership_ends(protocol: type[Engine]) -> None:
     """If the same member confirmed it in a later term, the read would use a stale commit index."""
-    group = RaftGroup(3)
+    group = ManualGroup(3, protocol=protocol)
     engine = group.elect(M1)
     engine.read()
     engine.ready()
@@ -53,34 +52,19 @@ def test_pending_read_is_dropped_when_leadership_ends() -> None:
     assert not engine.ready().reads
 
 
-def test_duplicate_timeout_now_starts_one_election() -> None:
-    """A duplicate or delayed TimeoutNow would depose the new leader."""
-    group = RaftGroup(3)
-    group.elect(M1)
-    target = group.engines[M2]
-    target.step(M1, TimeoutNow(target.term))
-    assert isinstance(target.role, Candidate)
-    target.step(M1, TimeoutNow(target.term - 1))
-    assert isinstance(target.role, Candidate) and target.term == 3
-    group.pump(M2)
-    group.stabilize()
-    assert isinstance(target.role, Leader) and isinstance(group.engines[M1].role, Follower)
-    target.step(M1, TimeoutNow(2))
-    assert target.term == 3
-
-
-def test_timeout_now_from_non_leader_is_ignored() -> None:
+def test_timeout_now_from_non_leader_is_ignored(protocol: type[Engine]) -> None:
     """Otherwise a faulty peer could trigger elections at will."""
-    group = RaftGroup(3)
+    group = ManualGroup(3, protocol=protocol)
     group.elect(M1)
     engine = group.engines[M2]
     engine.step(M3, TimeoutNow(engine.term))
-    assert isinstance(engine.role, Follower)
+    group.stabilize()
+    assert engine.leader == M1
 
 
-def test_transfer_can_be_retargeted_and_aborts_on_disconnect() -> None:
+def test_transfer_can_be_retargeted_and_aborts_on_disconnect(protocol: type[Engine]) -> None:
     """Proposals must not wait for a member that is gone."""
-    group = RaftGroup(3)
+    group = ManualGroup(3, protocol=protocol)
     engine = group.elect(M1)
     group.propose(M1, b"waits")
     assert engine.transfer(M2) == M2
@@ -92,9 +76,9 @@ def test_transfer_can_be_retargeted_and_aborts_on_disconnect() -> None:
         engine.transfer(MemberId("m9"))
 
 
-def test_transfer_to_unresponsive_member_is_rejected() -> None:
+def test_transfer_to_unresponsive_member_is_rejected(protocol: type[Engine]) -> None:
     """Writes would stall for an election timeout, or for a minute if the client retries."""
-    engine = RaftGroup(3).elect(M1)
+    engine = ManualGroup(3, protocol=protocol).elect(M1)
     for _ in range(2 * engine.settings.election_ms // engine.settings.heartbeat_ms + 1):
         engine.tick(engine.settings.heartbeat_ms)
         engine.step(M2, HeartbeatReply(engine.term))
@@ -104,9 +88,9 @@ def test_transfer_to_unresponsive_member_is_rejected() -> None:
     assert engine.transfer(M2) == M2
 
 
-def test_unreachable_member_is_not_chosen_as_successor() -> None:
+def test_unreachable_member_is_not_chosen_as_successor(protocol: type[Engine]) -> None:
     """The transfer would time out although another member could take over."""
-    group = RaftGroup(3)
+    group = ManualGroup(3, protocol=protocol)
     engine = group.elect(M1)
     group.propose(M1, b"known to all")
     group.stabilize()
@@ -114,9 +98,9 @@ def test_unreachable_member_is_not_chosen_as_successor() -> None:
     assert engine.transfer() == M2
 
 
-def test_transfer_bypasses_leader_stickiness() -> None:
+def test_transfer_bypasses_leader_stickiness(protocol: type[Engine]) -> None:
     """Otherwise voters would reject every transfer for an election timeout."""
-    group = RaftGroup(3)
+    group = ManualGroup(3, protocol=protocol)
     engine = group.elect(M1)
     engine.transfer(M3)
     group.stabilize()
@@ -124,7 +108,7 @@ def test_transfer_bypasses_leader_stickiness() -> None:
     assert not group.sent(Heartbeat, M3)
 
 
-def test_read_barrier_sees_earlier_acknowledged_writes(tmp_path: Path) -> None:
+def test_read_barrier_sees_earlier_acknowledged_writes(protocol: type[Engine], tmp_path: Path) -> None:
     """A stale status after an acknowledged submission would look like a lost job."""
 
     async def body(group: Group) -> None:
@@ -137,10 +121,10 @@ def test_read_barrier_sees_earlier_acknowledged_writes(tmp_path: Path) -> None:
         with pytest.raises(NotLeader):
             await other.read_barrier()
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_partitioned_leader_serves_no_reads(tmp_path: Path) -> None:
+def test_partitioned_leader_serves_no_reads(protocol: type[Engine], tmp_path: Path) -> None:
     """The others may have elected a new leader and accepted writes."""
 
     async def body(group: Group) -> None:
@@ -151,10 +135,10 @@ def test_partitioned_leader_serves_no_reads(tmp_path: Path) -> None:
             await leader.read_barrier()
         group.cut.clear()
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_single_member_serves_reads_and_rejects_transfer(tmp_path: Path) -> None:
+def test_single_member_serves_reads_and_rejects_transfer(protocol: type[Engine], tmp_path: Path) -> None:
     """An embedded cluster may have a single member."""
 
     async def body(group: Group) -> None:
@@ -168,10 +152,10 @@ def test_single_member_serves_reads_and_rejects_transfer(tmp_path: Path) -> None
         outcome = (await asyncio.gather(waiting, return_exceptions=True))[0]
         assert outcome is None or isinstance(outcome, Unavailable)
 
-    play(tmp_path, 1, body)
+    play(protocol, tmp_path, 1, body)
 
 
-def test_transfers_under_load_lose_no_acknowledged_proposal(tmp_path: Path) -> None:
+def test_transfers_under_load_lose_no_acknowledged_proposal(protocol: type[Engine], tmp_path: Path) -> None:
     """Proposals accepted before a transfer complete first. Those that arrive during it are rejected, not lost."""
 
     async def body(group: Group) -> None:
@@ -203,10 +187,10 @@ def test_transfers_under_load_lose_no_acknowledged_proposal(tmp_path: Path) -> N
         await leader.read_barrier()
         assert group.machines[leader.member].total == done and not unknown
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_transfer_to_partitioned_member_times_out(tmp_path: Path) -> None:
+def test_transfer_to_partitioned_member_times_out(protocol: type[Engine], tmp_path: Path) -> None:
     """The leader must resume accepting proposals."""
 
     async def body(group: Group) -> None:
@@ -226,10 +210,10 @@ def test_transfer_to_partitioned_member_times_out(tmp_path: Path) -> None:
         await until(lambda: leader.status().role is RoleName.LEADER or None)
         await leader.propose(add(3))
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)
 
 
-def test_transfer_fails_on_target_disconnect_after_leader_steps_down(tmp_path: Path) -> None:
+def test_transfer_fails_on_target_disconnect_after_leader_steps_down(protocol: type[Engine], tmp_path: Path) -> None:
     """Otherwise masters that shut down together would wait seconds for a candidate that has already exited."""
 
     async def body(group: Group) -> None:
@@ -240,11 +224,11 @@ def test_transfer_fails_on_target_disconnect_after_leader_steps_down(tmp_path: P
         handing = asyncio.ensure_future(leader.transfer(target))
         await asyncio.sleep(0)
         term = leader.status().epoch + 1
-        leader.receive(target, encode_message(VoteRequest(term, 1 << 20, term, transfer=True)))
+        leader.receive(target, encode_message(HeartbeatReply(term)))
         assert leader.status().role is RoleName.FOLLOWER and not handing.done()
         leader.peer_disconnected(target)
         with pytest.raises(Unavailable, match="is gone"):
             await handing
         group.cut.clear()
 
-    play(tmp_path, 3, body)
+    play(protocol, tmp_path, 3, body)

@@ -1,4 +1,4 @@
-"""Tests for the individual Raft rules, on manually stepped engines."""
+"""Tests for the replication rules that both protocols share, on manually stepped engines. Raft elects the leaders."""
 
 import pytest
 from msgspec.structs import replace
@@ -6,32 +6,12 @@ from msgspec.structs import replace
 from jobrunner.consensus.core.engine import Engine, status_of
 from jobrunner.consensus.core.messages import Append, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply
 from jobrunner.consensus.core.progress import ProgressState
-from jobrunner.consensus.core.ready import HardState
-from jobrunner.consensus.core.roles import Follower, Leader
+from jobrunner.consensus.core.roles import Leader
 from jobrunner.errors import CorruptData, NotLeader, Refused, Unavailable
 from jobrunner.ids import MemberId
-from jobrunner.raft.engine import RaftEngine
-from jobrunner.raft.messages import PreVoteReply, PreVoteRequest, VoteReply, VoteRequest
-from jobrunner.raft.state import Candidate, PreCandidate
-from tests.support.raft_group import SETTINGS, RaftGroup
+from tests.support.consensus_group import SETTINGS, ManualGroup
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
-
-
-def candidate(group: RaftGroup, member: MemberId = M1) -> Engine:
-    """Make `member` a candidate whose own vote is not yet durable, with no messages in flight."""
-    engine = group.engines[member]
-    engine.campaign()
-    group.pump(member)
-    for peer in group.engines:
-        if peer != member:
-            engine.step(peer, PreVoteReply(engine.term + 1, True))
-            if isinstance(engine.role, Candidate):
-                break
-    group.network.clear()
-    group.pump(member)
-    assert isinstance(engine.role, Candidate)
-    return engine
 
 
 def leader_role(engine: Engine) -> Leader:
@@ -39,336 +19,20 @@ def leader_role(engine: Engine) -> Leader:
     return engine.role
 
 
-# --- elections ---
-
-
-def test_own_vote_counts_only_when_durable() -> None:
-    """A vote that a crash can erase could be cast twice."""
-    group = RaftGroup(3)
-    engine = candidate(group)
-    engine.step(M2, VoteReply(2, True))
-    assert isinstance(engine.role, Candidate)
-    group.save(M1)
-    assert isinstance(engine.role, Leader)
-
-
-def test_vote_requests_are_sent_after_save() -> None:
-    """Otherwise a candidate that loses its log tail would collect votes for entries that it no longer has."""
-    group = RaftGroup(3)
-    candidate(group)
-    assert not group.sent(VoteRequest)
-    group.save(M1)
-    assert len(group.sent(VoteRequest)) == 2
-
-
-@pytest.mark.parametrize("count", [1, 3])
-def test_leader_counts_own_entry_only_when_durable(count: int) -> None:
-    """etcd#14370: a single-member group would acknowledge writes that a power loss erases."""
-    group = RaftGroup(count)
-    engine = group.elect(M1)
-    before = engine.commit_index
-    group.propose(M1, b"x")
-    group.network.clear()
-    assert engine.commit_index == before
-    group.save(M1)
-    assert engine.commit_index == (before + 1 if count == 1 else before)
-
-
-def test_duplicate_votes_count_once() -> None:
-    """See xraft#27."""
-    group = RaftGroup(5)
-    engine = candidate(group)
-    group.save(M1)
-    for _ in range(4):
-        engine.step(M2, VoteReply(2, True))
-    assert isinstance(engine.role, Candidate)
-    engine.step(M3, VoteReply(2, True))
-    assert isinstance(engine.role, Leader)
-
-
-def test_only_first_reply_from_voter_counts() -> None:
-    """A delayed rejection must not override a vote, or vice versa."""
-    group = RaftGroup(3)
-    engine = candidate(group)
-    group.save(M1)
-    engine.step(M2, VoteReply(2, False))
-    engine.step(M2, VoteReply(2, True))
-    assert isinstance(engine.role, Candidate)
-
-
-def test_vote_is_repeated_for_same_candidate_and_denied_to_others() -> None:
-    """akka-raft#29: a lost reply must not cost the election, and a member must not vote twice."""
-    group = RaftGroup(3)
-    voter = group.engines[M2]
-    for _ in range(2):
-        voter.step(M1, VoteRequest(2, 1, 1))
-        group.pump(M2)
-        if M2 in group.saving:
-            group.save(M2)
-        assert [sent.message for sent in group.network] == [VoteReply(2, True)]
-        group.network.clear()
-    voter.step(M3, VoteRequest(2, 9, 1))
-    group.pump(M2)
-    assert [sent.message for sent in group.network] == [VoteReply(2, False)]
-
-
-def test_vote_survives_restart() -> None:
-    """See PySyncObj#84."""
-    group = RaftGroup(3)
-    group.engines[M2].step(M1, VoteRequest(5, 1, 1))
-    group.pump(M2)
-    group.save(M2)
-    group.network.clear()
-    group.restart(M2).step(M3, VoteRequest(5, 1, 1))
-    group.pump(M2)
-    assert [sent.message for sent in group.network] == [VoteReply(5, False)]
-
-
-def test_vote_is_kept_when_candidate_steps_down_in_same_term() -> None:
-    """CCF#8094: clearing the vote without a higher term can elect two leaders."""
-    group = RaftGroup(3)
-    engine = candidate(group)
-    group.save(M1)
-    engine.step(M2, VoteReply(2, False))
-    engine.step(M3, VoteReply(2, False))
-    assert isinstance(engine.role, Follower) and engine.vote == M1
-    engine.step(M2, VoteRequest(2, 5, 1))
-    group.network.clear()
-    group.pump(M1)
-    assert group.sent(VoteReply, M2)[0].message == VoteReply(2, False)
-
-
-def test_stale_vote_replies_are_ignored() -> None:
-    """Neither a pre-vote nor a vote from an earlier term counts as a vote."""
-    group = RaftGroup(3)
-    engine = candidate(group)
-    group.save(M1)
-    engine.step(M2, PreVoteReply(2, True))
-    engine.step(M2, VoteReply(1, True))
-    assert isinstance(engine.role, Candidate) and set(engine.role.votes) == {M1}
-
-
-def test_lagging_candidate_gets_no_vote_or_pre_vote() -> None:
-    """Raft, 5.4.1: the leader must hold every committed entry."""
-    group = RaftGroup(3)
-    engine = group.set_log(M2, [1, 2], term=2)
-    for last_index, last_term in ((2, 2), (9, 1)):
-        engine.step(M1, PreVoteRequest(5, last_index, last_term))
-        engine.step(M1, VoteRequest(5, last_index, last_term))
-    group.pump(M2)
-    group.save(M2)
-    assert not any(sent.message.granted for sent in group.network)  # type: ignore[union-attr]
-    assert engine.term == 5 and engine.vote is None
-
-
-def test_pre_vote_changes_and_saves_no_state() -> None:
-    """Thesis, 9.6: an isolated member can retry forever without raising any term, including its own."""
-    group = RaftGroup(3)
-    for _ in range(10):
-        group.tick(M3, 2_000)
-    for sent in list(group.network):
-        group.deliver(sent)
-    assert {engine.term for engine in group.engines.values()} == {1}
-    assert not group.saving and all(engine.vote is None for engine in group.engines.values())
-
-
-def test_voters_with_live_leader_reject_candidates() -> None:
-    """Thesis, 4.2.3: a member that loses contact with the leader must not depose it."""
-    group = RaftGroup(3)
-    leader = group.elect(M1)
-    voter = group.engines[M2]
-    voter.step(M3, PreVoteRequest(9, 9, 9))
-    voter.step(M3, VoteRequest(9, 9, 9))
-    leader.step(M3, VoteRequest(9, 9, 9))
-    group.pump(M2)
-    assert voter.term == leader.term == 2
-    assert [sent.message for sent in group.network] == [PreVoteReply(2, False)]
-    voter.advance(SETTINGS.election_ms)
-    voter.step(M3, VoteRequest(9, 9, 9))
-    assert voter.term == 9 and voter.vote == M3
-
-
-def test_leader_disconnect_lifts_stickiness() -> None:
-    """Otherwise failover after a kill would take a full election timeout."""
-    group = RaftGroup(3)
-    group.elect(M1)
-    for member in (M2, M3):
-        group.engines[member].peer_disconnected(M1)
-    group.tick(M2, 1)
-    group.network = [sent for sent in group.network if sent.to != M1]
-    group.stabilize({M2, M3})
-    assert isinstance(group.engines[M2].role, Leader)
-    assert group.engines[M2].now_ms < 2 * SETTINGS.heartbeat_ms
-
-
-def test_leader_message_after_disconnect_cancels_early_election() -> None:
-    """A dropped and reopened connection does not mean that the leader died."""
-    group = RaftGroup(3)
-    group.elect(M1)
-    group.engines[M2].peer_disconnected(M1)
-    group.engines[M2].step(M1, Heartbeat(2, 1))
-    group.network.clear()
-    group.tick(M2, SETTINGS.election_ms - 1)
-    assert not group.sent(PreVoteRequest)
-
-
-def test_follower_disconnect_starts_no_election() -> None:
-    group = RaftGroup(3)
-    group.elect(M1)
-    group.engines[M2].peer_disconnected(M3)
-    group.tick(M2, SETTINGS.election_ms - 1)
-    assert isinstance(group.engines[M2].role, Follower)
-
-
-def test_simultaneous_early_candidates_back_off() -> None:
-    """Split votes would cost more time than the early election saves."""
-    group = RaftGroup(3)
-    group.elect(M1)
-    engine = group.engines[M2]
-    engine.peer_disconnected(M1)
-    engine.step(M3, PreVoteRequest(3, 2, 2))
-    group.network.clear()
-    group.tick(M2, 5)
-    assert not group.sent(PreVoteRequest)
-
-
-def test_stale_leader_and_candidate_learn_higher_term() -> None:
-    """etcd#8499: silently dropping their messages leaves them stuck forever."""
-    group = RaftGroup(3)
-    engine = group.set_log(M2, [], term=7)
-    for message in (Append(5, 1, 1, 1, ()), Heartbeat(5, 1), PreVoteRequest(5, 1, 1), VoteRequest(5, 1, 1)):
-        engine.step(M1, message)
-        group.pump(M2)
-        assert [sent.message.term for sent in group.network] == [7], message
-        group.network.clear()
-
-
-def test_leader_without_quorum_steps_down() -> None:
-    """A leader that can send but not receive would otherwise block elections forever."""
-    group = RaftGroup(3)
-    engine = group.elect(M1)
-    for _ in range(2):
-        group.tick(M1, SETTINGS.election_ms)
-    assert isinstance(engine.role, Follower) and engine.leader is None and engine.term == 2
-
-
-def test_leader_with_quorum_stays_leader() -> None:
-    """One of two followers is enough; the other may be down for days."""
-    group = RaftGroup(3)
-    engine = group.elect(M1)
-    for _ in range(100):
-        engine.step(M2, HeartbeatReply(2))
-        group.tick(M1, SETTINGS.heartbeat_ms)
-    assert isinstance(engine.role, Leader)
-
-
-def test_paused_leader_must_confirm_quorum_quickly() -> None:
-    """It may have been deposed, although no time has passed on its engine clock."""
-    group = RaftGroup(3)
-    engine = group.elect(M1)
-    engine.skip_gap(60_000)
-    group.tick(M1, 0)
-    assert len(group.sent(Heartbeat)) == 2
-    group.tick(M1, 4 * SETTINGS.heartbeat_ms)
-    assert isinstance(engine.role, Follower)
-
-
-def test_paused_follower_does_not_campaign_immediately() -> None:
-    """The follower caused the silence itself, so the leader gets one more heartbeat interval."""
-    group = RaftGroup(3)
-    group.elect(M1)
-    engine = group.engines[M2]
-    group.tick(M2, SETTINGS.election_ms - 1)
-    engine.skip_gap(60_000)
-    group.tick(M2, 1)
-    assert isinstance(engine.role, Follower) and engine.leader == M1
-
-
-def test_single_member_elects_itself_immediately() -> None:
-    """There is no separate code path for unreplicated groups."""
-    group = RaftGroup(1)
-    group.tick(M1, 0)
-    engine = group.engines[M1]
-    assert isinstance(engine.role, Candidate)
-    group.save(M1)
-    assert isinstance(engine.role, Leader) and engine.commit_index == 1
-    group.save(M1)
-    assert engine.commit_index == 2
-
-
-def test_member_outside_configuration_never_campaigns() -> None:
-    """Otherwise a directory from another group would disrupt the term."""
-    group = RaftGroup(3)
-    log = group.engines[M1].log
-    stranger = RaftEngine(
-        member=MemberId("m9"), log=log, state=HardState(1, None, 1), settings=SETTINGS, rng=group.engines[M1].rng
-    )
-    stranger.tick(2_000)
-    assert isinstance(stranger.role, Follower) and not stranger.ready().send_now
-    group.engines[M1].step(MemberId("m9"), VoteRequest(9, 1, 1))
-    assert group.engines[M1].term == 1
-
-
-def test_hung_disk_forces_step_down_and_blocks_campaigning() -> None:
-    """etcd#3068: a leader that sends heartbeats but cannot commit stalls the group."""
-    group = RaftGroup(3)
-    engine = group.elect(M1)
-    group.propose(M1, b"x")
-    for _ in range(SETTINGS.sync_hang_ms // SETTINGS.heartbeat_ms):
-        engine.step(M2, HeartbeatReply(2))
-        group.tick(M1, SETTINGS.heartbeat_ms)
-    assert isinstance(engine.role, Follower)
-    group.network.clear()
-    group.tick(M1, 5_000)
-    assert not group.sent(PreVoteRequest)
-    group.save(M1)
-    group.tick(M1, 5_000)
-    assert group.sent(PreVoteRequest)
-
-
-def test_vote_request_is_resent_when_peer_connects() -> None:
-    """The first master of a new group campaigns before the others are listening."""
-    group = RaftGroup(3)
-    engine = group.engines[M1]
-    engine.campaign()
-    group.pump(M1)
-    group.network.clear()
-    engine.peer_connected(M2)
-    group.pump(M1)
-    assert [str(sent) for sent in group.network] == ["m1 -> m2 PreVoteRequest term=2 last=1/1"]
-    assert isinstance(engine.role, PreCandidate)
-
-
 # --- replication ---
 
 
 def test_new_leader_appends_noop_entry() -> None:
     """Otherwise entries from earlier terms would never commit in an idle group."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     assert engine.log.slice(2, 2, 1)[0].kind == EntryKind.NOOP and engine.commit_index == 2
     assert all(other.commit_index == 2 for other in group.engines.values())
 
 
-def test_entry_from_older_term_is_not_committed_by_counting() -> None:
-    """See Raft, 5.4.2."""
-    group = RaftGroup(3)
-    group.set_log(M1, [2], term=3)
-    group.set_log(M2, [2], term=3)
-    engine = candidate(group)
-    group.save(M1)
-    engine.step(M2, VoteReply(4, True))
-    group.pump(M1)
-    group.save(M1)
-    engine.step(M2, AppendReply(4, 2))
-    assert engine.commit_index == 1
-    engine.step(M2, AppendReply(4, 3))
-    assert engine.commit_index == 3
-
-
 def test_heartbeat_commit_never_exceeds_match_index() -> None:
     """Beyond it, the follower may hold conflicting entries from an older term."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     group.set_log(M3, [1, 1, 1, 1, 1, 1])
     group.set_log(M1, [1, 1, 2])
     group.set_log(M2, [1, 1, 2])
@@ -386,7 +50,7 @@ def test_heartbeat_commit_never_exceeds_match_index() -> None:
 
 def test_delayed_rejection_does_not_undo_progress() -> None:
     """See openraft#1500."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     for number in range(18):
         group.propose(M1, b"%d" % number)
@@ -399,7 +63,7 @@ def test_delayed_rejection_does_not_undo_progress() -> None:
 
 def test_delayed_ack_does_not_undo_progress() -> None:
     """Acknowledgements may arrive in any order."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     group.propose(M1, b"x")
     group.stabilize()
@@ -409,7 +73,7 @@ def test_delayed_ack_does_not_undo_progress() -> None:
 
 def test_delayed_append_does_not_truncate_log() -> None:
     """akka-raft#66: entries acknowledged since then must be kept."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     group.elect(M1)
     follower = group.engines[M2]
     first = Entry(3, 2, EntryKind.DATA, b"a")
@@ -421,7 +85,7 @@ def test_delayed_append_does_not_truncate_log() -> None:
 
 def test_conflict_truncates_from_first_mismatch() -> None:
     """Raft, figure 7: a deposed leader's tail is replaced, and the matching prefix is kept."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     follower = group.set_log(M2, [1, 1, 2, 2, 2])
     entries = (Entry(3, 1, EntryKind.DATA, b"old3"), Entry(4, 3, EntryKind.DATA, b"new"))
     follower.step(M1, Append(3, 2, 1, 1, entries))
@@ -430,7 +94,7 @@ def test_conflict_truncates_from_first_mismatch() -> None:
 
 def test_long_divergence_takes_one_round_per_term() -> None:
     """Backing up one entry at a time would take 1,000 round trips."""
-    group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1 << 20, bulk_bytes_max=1 << 20))
+    group = ManualGroup(3, replace(SETTINGS, append_bytes_max=1 << 20, bulk_bytes_max=1 << 20))
     group.set_log(M1, [1] * 10 + [7], term=8)
     group.set_log(M2, [1] * 10 + [7], term=8)
     group.set_log(M3, [1] * 10 + [2] * 200 + [3] * 200 + [4] * 200 + [5] * 200 + [6] * 200, term=8)
@@ -446,7 +110,7 @@ def test_long_divergence_takes_one_round_per_term() -> None:
 
 def test_acknowledgement_waits_for_save() -> None:
     """A quorum must never count entries that a power loss can erase. Rejections wait too."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     group.elect(M1)
     follower = group.engines[M2]
     follower.step(M1, Append(2, 2, 2, 2, (Entry(3, 2, EntryKind.DATA, b"a"),)))
@@ -462,7 +126,7 @@ def test_acknowledgement_waits_for_save() -> None:
 
 def test_entry_replaced_during_write_is_not_marked_durable() -> None:
     """The ABA race of overlapping writes (etcd-io/raft, async_storage_writes_append_aba_race)."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     follower = group.engines[M2]
     follower.step(M1, Append(2, 1, 1, 1, (Entry(2, 2, EntryKind.DATA, b"a"), Entry(3, 2, EntryKind.DATA, b"b"))))
     group.pump(M2)
@@ -476,7 +140,7 @@ def test_entry_replaced_during_write_is_not_marked_durable() -> None:
 
 def test_appends_are_bounded_in_size_and_count() -> None:
     """A returning follower must not receive the whole log at once."""
-    group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, inflight_max=4))
+    group = ManualGroup(3, replace(SETTINGS, append_bytes_max=1_024, inflight_max=4))
     engine = group.elect(M1)
     for _ in range(100):
         engine.propose(b"x" * 100)
@@ -492,7 +156,7 @@ def test_appends_are_bounded_in_size_and_count() -> None:
 
 def test_large_entries_use_bulk_connection_without_reordering() -> None:
     """There is no ordering across connections, and a message that overtakes another would be rejected."""
-    group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, bulk_bytes_max=10_000))
+    group = ManualGroup(3, replace(SETTINGS, append_bytes_max=1_024, bulk_bytes_max=10_000))
     engine = group.elect(M1)
     engine.propose(b"small")
     engine.propose(b"x" * 2_000)
@@ -512,7 +176,7 @@ def test_large_entries_use_bulk_connection_without_reordering() -> None:
 
 def test_lost_bulk_message_is_resent() -> None:
     """The connection may close silently while the message is queued."""
-    group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, bulk_bytes_max=10_000))
+    group = ManualGroup(3, replace(SETTINGS, append_bytes_max=1_024, bulk_bytes_max=10_000))
     group.elect(M1)
     group.propose(M1, b"x" * 2_000)
     group.network.clear()
@@ -524,7 +188,7 @@ def test_lost_bulk_message_is_resent() -> None:
 
 def test_unreachable_follower_gets_only_heartbeats_until_it_responds() -> None:
     """Otherwise appends would be built and dropped over and over."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     engine.report_unreachable(M2)
     group.propose(M1, b"x")
@@ -538,7 +202,7 @@ def test_unreachable_follower_gets_only_heartbeats_until_it_responds() -> None:
 
 def test_full_window_reopens_after_lost_acks() -> None:
     """Otherwise replication would stall forever."""
-    group = RaftGroup(3, replace(SETTINGS, inflight_max=2, append_bytes_max=1_024))
+    group = ManualGroup(3, replace(SETTINGS, inflight_max=2, append_bytes_max=1_024))
     engine = group.elect(M1)
     for _ in range(20):
         group.propose(M1, b"x" * 500)
@@ -554,7 +218,7 @@ def test_full_window_reopens_after_lost_acks() -> None:
 
 def test_proposals_are_rejected_by_followers_and_over_limits() -> None:
     """These failures are definite: nothing is appended to any log."""
-    group = RaftGroup(3, replace(SETTINGS, proposals_bytes_max=1_000, bulk_bytes_max=900))
+    group = ManualGroup(3, replace(SETTINGS, proposals_bytes_max=1_000, bulk_bytes_max=900))
     engine = group.elect(M1)
     with pytest.raises(NotLeader) as refusal:
         group.engines[M2].propose(b"x")
@@ -574,7 +238,7 @@ def test_proposals_are_rejected_by_followers_and_over_limits() -> None:
 
 def test_losing_acknowledged_entries_is_fatal() -> None:
     """The directory is most likely a stale copy, and the member must not vote with it."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     group.elect(M1)
     with pytest.raises(CorruptData, match="corrupted or rolled back"):
         group.restart(M2).step(M1, Heartbeat(2, 40))
@@ -582,7 +246,7 @@ def test_losing_acknowledged_entries_is_fatal() -> None:
 
 def test_two_leaders_in_one_term_is_corruption() -> None:
     """This implies that a member voted twice, so it is safer to stop."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     with pytest.raises(CorruptData):
         engine.step(M2, Append(2, 1, 1, 1, ()))
@@ -590,7 +254,7 @@ def test_two_leaders_in_one_term_is_corruption() -> None:
 
 def test_ack_beyond_leader_log_is_corruption() -> None:
     """This implies that the leader's log lost its tail."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     with pytest.raises(CorruptData):
         engine.step(M2, AppendReply(2, 50))
@@ -598,7 +262,7 @@ def test_ack_beyond_leader_log_is_corruption() -> None:
 
 def test_former_leader_remembers_acknowledgements() -> None:
     """Otherwise a stale copy of a follower's disk could vote as soon as its leader stepped down."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     assert engine.acknowledged_by(M2) == (2, 2)
     group.propose(M1, b"x")
@@ -608,11 +272,22 @@ def test_former_leader_remembers_acknowledgements() -> None:
     assert engine.acknowledged_by(MemberId("m9")) == (0, 0)
 
 
-def test_follower_reports_replication_lag() -> None:
+@pytest.mark.parametrize("compacted", [False, True])
+def test_follower_reports_replication_lag(compacted: bool) -> None:
     """A member that restarts after a long outage must not count as ready immediately."""
-    group = RaftGroup(3)
-    engine = group.engines[M2]
-    engine.step(M1, Append(2, 0, 0, 100, ()))
-    assert status_of(engine).behind == 100
-    engine.step(M1, Append(2, 90, 2, 100, ()))  # This log has no entry 90.
-    assert status_of(engine).behind == 10
+    group = ManualGroup(3, replace(SETTINGS, append_bytes_max=40, snapshot_chunk_bytes=10))
+    group.elect(M1)
+    for _ in range(30):
+        group.propose(M1, b"x")
+    group.stabilize({M1, M2})
+    if compacted:
+        group.compact(M1)
+    group.network.clear()
+    group.engines[M1].report_unreachable(M3)
+    group.engines[M1].step(M3, HeartbeatReply(2))
+    group.pump(M1)
+    (first,) = group.network
+    group.deliver(first)
+    assert status_of(group.engines[M3]).behind == (30 if compacted else 29)
+    group.stabilize()
+    assert status_of(group.engines[M3]).behind == 0

@@ -26,8 +26,8 @@ from jobrunner.consensus.core.messages import (
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.errors import ChangePending, CorruptData, MemberRefused, Unavailable
 from jobrunner.ids import MemberId
-from jobrunner.raft.messages import PreVoteRequest, VoteReply, VoteRequest
-from tests.support.raft_group import SETTINGS, RaftGroup
+from jobrunner.raft.messages import PreVoteRequest, VoteReply
+from tests.support.consensus_group import SETTINGS, ManualGroup
 
 M1, M2, M3, M4 = (MemberId(f"m{master_id}") for master_id in range(1, 5))
 
@@ -76,7 +76,7 @@ def test_member_limit_and_last_voter_are_enforced() -> None:
 
 def test_change_requires_committed_and_expected_configuration() -> None:
     """Two concurrent changes can produce disjoint majorities."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     with pytest.raises(ChangePending, match="concurrently"):
         engine.change_members(AddLearner(member(4)), expected=7)
@@ -92,7 +92,7 @@ def test_change_requires_committed_and_expected_configuration() -> None:
 
 def test_learner_counts_toward_no_quorum() -> None:
     """NuRaft#463: a learner must not affect commits, elections or the quorum check."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.elect(M1)
     group.join(M4)
     group.change(M1, AddLearner(member(4)))
@@ -113,7 +113,7 @@ def test_learner_counts_toward_no_quorum() -> None:
 
 def test_learner_ignores_timeout_now() -> None:
     """The message may have been sent before its promotion was rolled back."""
-    group = RaftGroup(1)
+    group = ManualGroup(1)
     group.elect(M1)
     learner = group.join(M2)
     group.change(M1, AddLearner(member(2)))
@@ -123,20 +123,9 @@ def test_learner_ignores_timeout_now() -> None:
     assert isinstance(learner.role, Follower) and not group.sent(PreVoteRequest)
 
 
-def test_unknown_candidate_gets_reply_only_if_its_log_is_ahead() -> None:
-    """A removed member must not disrupt the term, but one added by entries that are missing locally needs a reply."""
-    group = RaftGroup(3)
-    voter = group.engines[M2]
-    voter.step(MemberId("m9"), VoteRequest(9, voter.log.last_index, voter.log.last_term))
-    voter.step(MemberId("m9"), HeartbeatReply(9))
-    assert voter.term == 1
-    voter.step(MemberId("m9"), VoteRequest(9, 40, 3))
-    assert voter.term == 9 and voter.vote == "m9"
-
-
 def test_leader_outside_local_configuration_is_accepted() -> None:
     """Its term proves its leadership. It was added by entries that this member lacks."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     follower = group.engines[M2]
     follower.step(MemberId("m9"), Heartbeat(4, 0))
     entry = config_entry(2, 4, configuration(1, 2, 3, 9))
@@ -144,25 +133,9 @@ def test_leader_outside_local_configuration_is_accepted() -> None:
     assert follower.leader == "m9" and follower.leader_address() == "h9:1"
 
 
-def test_voter_with_uncommitted_removal_may_campaign() -> None:
-    """Thesis, 4.2.2: of two members, the one being removed has the longer log, so the other cannot win."""
-    group = RaftGroup(2)
-    group.elect(M1)
-    group.change(M1, Remove(M1))
-    group.network.clear()
-    group.save(M1)
-    group.restart(M1)
-    group.engines[M2].peer_disconnected(M1)
-    group.tick(M1, 2 * SETTINGS.election_ms)
-    group.stabilize()
-    group.tick(M2, 2 * SETTINGS.election_ms)
-    group.stabilize()
-    assert isinstance(group.engines[M2].role, Leader) and set(group.engines[M2].voters) == {M2}
-
-
 def test_inflight_window_is_bounded_in_bytes() -> None:
     """Otherwise an unresponsive follower would tie up 64 messages of 64 KiB."""
-    group = RaftGroup(3, replace(SETTINGS, append_bytes_max=1_024, inflight_max=64, inflight_bytes_max=2_000))
+    group = ManualGroup(3, replace(SETTINGS, append_bytes_max=1_024, inflight_max=64, inflight_bytes_max=2_000))
     engine = group.elect(M1)
     for _ in range(50):
         engine.propose(b"x" * 500)

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member
@@ -16,9 +17,9 @@ from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.files import RealFiles
 from jobrunner.ids import MemberId
+from tests.support.consensus_drivers import Group, add, until
+from tests.support.consensus_group import load_log
 from tests.support.faulty_files import FaultyDisk, FaultyFiles, PowerCut
-from tests.support.raft_drivers import Group, add, until
-from tests.support.raft_group import load_log
 
 ME = MemberId("m1")
 MEMBERS = (Member(ME, 1, "h1:1"),)
@@ -224,7 +225,7 @@ def test_corrupt_snapshot_is_ignored_if_log_is_complete() -> None:
     assert found.snapshot is None and found.log.last_index == 20
 
 
-def test_drivers_take_restore_and_transfer_snapshots(tmp_path: Path) -> None:
+def test_drivers_take_restore_and_transfer_snapshots(protocol: type[Engine], tmp_path: Path) -> None:
     """A follower that lags beyond the retained log receives a snapshot, and a restart resumes from it."""
     settings = ConsensusSettings(
         heartbeat_ms=20, election_ms=150, segment_bytes_max=400, snapshot_entries=20, trailing_entries=5,
@@ -232,7 +233,7 @@ def test_drivers_take_restore_and_transfer_snapshots(tmp_path: Path) -> None:
     )  # fmt: skip
 
     async def run() -> None:
-        group = Group(tmp_path, 3, settings)
+        group = Group(tmp_path, 3, settings, protocol)
         try:
             for place, member in enumerate(group.members):
                 await group.start(member.id, campaign=place == 0)

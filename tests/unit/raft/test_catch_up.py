@@ -25,13 +25,13 @@ from jobrunner.consensus.core.snapshot import Snapshot, read_chunk
 from jobrunner.ids import MemberId
 from jobrunner.raft.messages import PreVoteReply, PreVoteRequest, VoteRequest
 from jobrunner.raft.state import PreCandidate
-from tests.support.raft_group import SETTINGS, RaftGroup, StoredSnapshotStub
+from tests.support.consensus_group import SETTINGS, ManualGroup, StoredSnapshotStub
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
 SMALL_CHUNKS = replace(SETTINGS, snapshot_chunk_bytes=10)
 
 
-def give_logs(group: RaftGroup, logs: dict[MemberId, list[int]], *, term: int) -> None:
+def give_logs(group: ManualGroup, logs: dict[MemberId, list[int]], *, term: int) -> None:
     for member, terms in logs.items():
         group.set_log(member, terms, term=term)
 
@@ -40,7 +40,7 @@ def terms_of(engine: Engine) -> list[int | None]:
     return [engine.log.term_at(index) for index in range(2, engine.log.last_index + 1)]
 
 
-def campaign(group: RaftGroup, member: MemberId, others: set[MemberId]) -> Engine:
+def campaign(group: ManualGroup, member: MemberId, others: set[MemberId]) -> Engine:
     """Let `member` campaign in a star network where it is connected only to `others`."""
     engine = group.engines[member]
     engine.campaign()
@@ -61,7 +61,7 @@ def campaign(group: RaftGroup, member: MemberId, others: set[MemberId]) -> Engin
 
 def test_lagging_hub_copies_missing_entries_and_leads() -> None:
     """No other member can win, so the group would otherwise stall until the partition heals."""
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     give_logs(group, {M1: [2, 2, 2], M2: [2], M3: [2, 2, 2], M4: [2, 2], M5: [2, 2, 2]}, term=2)
     hub = campaign(group, M2, {M3, M4, M5})
     assert isinstance(hub.role, Leader)
@@ -70,7 +70,7 @@ def test_lagging_hub_copies_missing_entries_and_leads() -> None:
 
 def test_copy_advances_term_before_replacing_entries() -> None:
     """The current term's leader may rely on the old entries and could instruct this member to commit their indexes."""
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     give_logs(group, {M2: [2, 2, 2, 2], M3: [2, 3, 3], M4: [2, 3, 3], M5: [2]}, term=5)
     engine = group.engines[M2]
     engine.campaign()
@@ -85,7 +85,7 @@ def test_copy_advances_term_before_replacing_entries() -> None:
 
 def test_copy_from_outdated_donor_is_ignored() -> None:
     """A delayed reply may arrive after this member has acknowledged newer entries."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     give_logs(group, {M1: [2], M2: [2, 3]}, term=5)
     engine = group.engines[M1]
     engine.campaign()
@@ -103,7 +103,7 @@ def test_copy_from_outdated_donor_is_ignored() -> None:
 
 def test_copy_is_not_acknowledged() -> None:
     """A leader would count entries that this member may still replace."""
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     give_logs(group, {M2: [2], M3: [2, 2]}, term=2)
     group.engines[M2].campaign()
     group.stabilize(only={M2, M3})
@@ -113,7 +113,7 @@ def test_copy_is_not_acknowledged() -> None:
 
 def test_vote_request_waits_until_copy_is_durable() -> None:
     """The request refers to the copied entries, so they must survive a power loss."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     give_logs(group, {M1: [2], M2: [2, 2]}, term=2)
     group.engines[M1].campaign()
     group.pump(M1)
@@ -129,7 +129,7 @@ def test_vote_request_waits_until_copy_is_durable() -> None:
 
 def test_follower_with_live_leader_ignores_copy() -> None:
     """A delayed copy would overwrite entries from the leader."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     give_logs(group, {M1: [2]}, term=2)
     engine = group.engines[M1]
     engine.campaign()
@@ -144,7 +144,7 @@ def test_follower_with_live_leader_ignores_copy() -> None:
 def test_snapshot_is_copied_if_donor_log_is_compacted() -> None:
     """Otherwise a hub that was partitioned for a long time could never lead."""
     settings = SETTINGS
-    group = RaftGroup(5, settings)
+    group = ManualGroup(5, settings)
     leader = group.engines[M3]
     leader.campaign()
     group.stabilize(only={M3, M4, M5})
@@ -165,7 +165,7 @@ def test_snapshot_is_copied_if_donor_log_is_compacted() -> None:
 
 def test_leader_without_quorum_announces_resignation() -> None:
     """Otherwise its followers would wait for an election timeout on top of the leader's quorum timeout."""
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     leader = group.elect(M1)
     for _ in range(SETTINGS.election_ms * 2 // SETTINGS.heartbeat_ms):
         group.tick(M1, SETTINGS.heartbeat_ms)
@@ -181,7 +181,7 @@ def test_leader_without_quorum_announces_resignation() -> None:
 
 def test_quorum_check_uses_last_response_times() -> None:
     """With fixed windows, a response would count for up to twice the window length."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     leader = group.elect(M1)
     silent_ms = 0
     while isinstance(leader.role, Leader):
@@ -192,14 +192,14 @@ def test_quorum_check_uses_last_response_times() -> None:
 
 def test_pre_vote_request_triggers_early_campaign() -> None:
     """The first member to miss the leader may not reach a majority, so its peers should not wait for their timeouts."""
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     voter = group.engines[M1]
     voter.step(M2, PreVoteRequest(2, 1, 1))
     assert voter.wait_ms() <= 3 * SETTINGS.heartbeat_ms
 
 
 def test_pre_vote_with_stale_term_is_retried_immediately() -> None:
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.engines[M1]
     engine.campaign()
     engine.step(M2, PreVoteReply(7, False))
@@ -209,7 +209,7 @@ def test_pre_vote_with_stale_term_is_retried_immediately() -> None:
 
 def test_acknowledgement_is_recorded_with_its_own_term() -> None:
     """Otherwise a master that missed a later term would be mistaken for a stale copy when it restarts."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     leader = group.elect(M1)
     term, index = leader.acknowledged_by(M2)
     assert (term, index) == (2, 2)
@@ -219,7 +219,7 @@ def test_acknowledgement_is_recorded_with_its_own_term() -> None:
 
 def test_corrupt_copy_is_ignored() -> None:
     missing = SnapshotChunk(2, 5, 2, 0, 10, 0, b"x")
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.engines[M1]
     engine.campaign()
     group.pump(M1)
@@ -230,7 +230,7 @@ def test_corrupt_copy_is_ignored() -> None:
 
 def test_copy_searches_divergent_terms_for_last_matching_entry() -> None:
     """The donor can only guess the match point, and appending after a wrong guess would mix two logs."""
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     give_logs(group, {M2: [2, 2, 3, 3, 5, 5], M3: [2, 2, 2, 4, 4, 6], M4: [2], M5: [2]}, term=6)
     engine = campaign(group, M2, {M3, M4})
     assert isinstance(engine.role, Leader)
@@ -239,7 +239,7 @@ def test_copy_searches_divergent_terms_for_last_matching_entry() -> None:
 
 def test_interrupted_snapshot_transfer_resumes() -> None:
     """Otherwise a large snapshot would never arrive over a link that fails every second."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.engines[M1]
     half = SnapshotChunk(1, 9, 1, 0, 10, crc32(b"half."), b"half.")
     engine.step(M2, half)
@@ -255,7 +255,7 @@ def test_interrupted_snapshot_transfer_resumes() -> None:
 # --- missed membership changes ---
 
 
-def run_star(group: RaftGroup, hub: MemberId, leaves: set[MemberId]) -> Engine:
+def run_star(group: ManualGroup, hub: MemberId, leaves: set[MemberId]) -> Engine:
     """Run four election timeouts in a star network of `hub` and `leaves`."""
     links = {(hub, leaf) for leaf in leaves} | {(leaf, hub) for leaf in leaves}
     group.network.clear()
@@ -272,7 +272,7 @@ def run_star(group: RaftGroup, hub: MemberId, leaves: set[MemberId]) -> Engine:
     return group.engines[hub]
 
 
-def commit(group: RaftGroup, change: Change, among: set[MemberId]) -> None:
+def commit(group: ManualGroup, change: Change, among: set[MemberId]) -> None:
     """Commit a membership change on the leader, M1, replicating it only to the members in `among`."""
     group.change(M1, change)
     group.stabilize(among)
@@ -282,7 +282,7 @@ def commit(group: RaftGroup, change: Change, among: set[MemberId]) -> None:
     assert group.engines[M1].commit_index == group.engines[M1].membership.index
 
 
-def add_learner(group: RaftGroup, member: MemberId, among: set[MemberId]) -> None:
+def add_learner(group: ManualGroup, member: MemberId, among: set[MemberId]) -> None:
     group.join(member)
     commit(group, AddLearner(Member(member, int(member[1:]), f"{member}:1")), among)
 
@@ -295,7 +295,7 @@ def assert_leads(engine: Engine, voters: set[MemberId]) -> None:
 
 @pytest.mark.parametrize("compacted", [False, True])
 def test_hub_that_missed_its_promotion_becomes_leader(compacted: bool) -> None:
-    group = RaftGroup(4, SMALL_CHUNKS)
+    group = ManualGroup(4, SMALL_CHUNKS)
     group.elect(M1)
     add_learner(group, M5, {M1, M2, M3, M4, M5})
     commit(group, Promote(M5), {M1, M2, M3, M4})
@@ -306,7 +306,7 @@ def test_hub_that_missed_its_promotion_becomes_leader(compacted: bool) -> None:
 
 @pytest.mark.parametrize("compacted", [False, True])
 def test_hub_with_no_known_peers_becomes_leader(compacted: bool) -> None:
-    group = RaftGroup(3, SMALL_CHUNKS)
+    group = ManualGroup(3, SMALL_CHUNKS)
     group.elect(M1)
     present = {M1, M2}
     for new in (M4, M5):
@@ -319,7 +319,7 @@ def test_hub_with_no_known_peers_becomes_leader(compacted: bool) -> None:
 
 
 def test_hub_that_missed_removals_leads_with_the_smaller_majority() -> None:
-    group = RaftGroup(5)
+    group = ManualGroup(5)
     group.elect(M1)
     commit(group, Remove(M5), {M1, M2, M4})
     commit(group, Remove(M4), {M1, M2})
@@ -329,7 +329,7 @@ def test_hub_that_missed_removals_leads_with_the_smaller_majority() -> None:
 
 def test_member_with_an_empty_log_copies_from_a_candidate() -> None:
     """The first configuration that it copies does not include it."""
-    group = RaftGroup(3, replace(SETTINGS, bulk_bytes_max=100))
+    group = ManualGroup(3, replace(SETTINGS, bulk_bytes_max=100))
     group.elect(M1)
     add_learner(group, M4, {M1, M2, M3, M4})
     commit(group, Promote(M4), {M1, M2, M3})
@@ -338,7 +338,7 @@ def test_member_with_an_empty_log_copies_from_a_candidate() -> None:
 
 
 def test_member_that_missed_its_removal_is_ignored() -> None:
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     term = group.elect(M1).term
     commit(group, Remove(M3), {M1, M2})
     removed = run_star(group, M3, {M2})
@@ -348,7 +348,7 @@ def test_member_that_missed_its_removal_is_ignored() -> None:
 
 def test_hub_needs_a_majority_of_an_uncommitted_configuration() -> None:
     """M1, M3 and M4 might have committed the promotion, and M1 and M4 might hold later writes."""
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     group.elect(M1)
     add_learner(group, M4, {M1, M2, M3, M4})
     group.change(M1, Promote(M4))
@@ -358,7 +358,7 @@ def test_hub_needs_a_majority_of_an_uncommitted_configuration() -> None:
 
 
 def test_member_whose_promotion_is_undone_by_a_copy_does_not_campaign() -> None:
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     group.elect(M1)
     add_learner(group, M4, {M1, M2, M3, M4})
     group.change(M1, Promote(M4))
@@ -376,14 +376,14 @@ def test_member_whose_promotion_is_undone_by_a_copy_does_not_campaign() -> None:
 # --- snapshots ---
 
 
-def snapshot_chunk(group: RaftGroup, term: int) -> SnapshotChunk:
+def snapshot_chunk(group: ManualGroup, term: int) -> SnapshotChunk:
     """Return a complete snapshot at index 9 as a single chunk."""
     snapshot = StoredSnapshotStub(Snapshot(9, 1, group.engines[M1].membership, b"state"))
     return read_chunk(snapshot, term=term, offset=0, bytes_max=snapshot.size)
 
 
 def test_late_pre_vote_starts_no_election_during_a_snapshot_install() -> None:
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.engines[M1]
     engine.campaign()
     engine.step(M2, PreVoteReply(2, False, snapshot_chunk(group, 1), 9, 1))
@@ -397,7 +397,7 @@ def test_late_pre_vote_starts_no_election_during_a_snapshot_install() -> None:
 
 
 def test_transfer_starts_no_election_during_a_snapshot_install() -> None:
-    group = RaftGroup(3)
+    group = ManualGroup(3)
     engine = group.engines[M1]
     engine.step(M2, snapshot_chunk(group, 1))
     assert engine.installing
@@ -405,7 +405,7 @@ def test_transfer_starts_no_election_during_a_snapshot_install() -> None:
     assert engine.elections == 0
 
 
-def compacted_donor(group: RaftGroup, member: MemberId, terms: list[int], *, index: int) -> None:
+def compacted_donor(group: ManualGroup, member: MemberId, terms: list[int], *, index: int) -> None:
     engine = group.set_log(member, terms, term=5)
     engine.commit_index = index
     group.pump(member)
@@ -414,7 +414,7 @@ def compacted_donor(group: RaftGroup, member: MemberId, terms: list[int], *, ind
 
 def test_snapshot_is_copied_if_the_last_shared_entry_is_compacted() -> None:
     """The donor's first guess is still in its log, so each chunk is preceded by a search for the match point."""
-    group = RaftGroup(5, SMALL_CHUNKS)
+    group = ManualGroup(5, SMALL_CHUNKS)
     give_logs(group, {M2: [3, 3, 3, 3], M4: []}, term=5)
     compacted_donor(group, M3, [2, 2, 2, 4], index=3)
     hub = run_star(group, M2, {M3, M4})
@@ -424,7 +424,7 @@ def test_snapshot_is_copied_if_the_last_shared_entry_is_compacted() -> None:
 
 def test_copy_switches_to_the_snapshot_of_a_more_up_to_date_donor() -> None:
     """The switch must not wait for another election timeout."""
-    group = RaftGroup(5, SMALL_CHUNKS)
+    group = ManualGroup(5, SMALL_CHUNKS)
     give_logs(group, {M2: []}, term=5)
     compacted_donor(group, M3, [2, 2], index=3)
     compacted_donor(group, M4, [2, 2, 2], index=4)

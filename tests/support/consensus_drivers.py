@@ -1,4 +1,4 @@
-"""Raft drivers on real directories, connected by an in-memory transport."""
+"""Consensus drivers on real directories, connected by an in-memory transport."""
 
 import asyncio
 import random
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from jobrunner.clock import SystemClock
+from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
@@ -53,8 +54,10 @@ class Counter:
 class Group:
     """Members by id, and the links between them."""
 
-    def __init__(self, directory: Path, count: int, settings: ConsensusSettings = SETTINGS) -> None:
-        self.settings = settings
+    def __init__(
+        self, directory: Path, count: int, settings: ConsensusSettings = SETTINGS, protocol: type[Engine] = RaftEngine
+    ) -> None:
+        self.settings, self.protocol = settings, protocol
         self.members = tuple(
             Member(MemberId(f"m{master_id}"), master_id, f"h{master_id}:1") for master_id in range(1, count + 1)
         )
@@ -76,7 +79,7 @@ class Group:
         store = store or Store.open(str(self.directory / member), self.settings)
         machine = self.machines[member] = Counter()
         driver = self.drivers[member] = Driver(
-            protocol=RaftEngine,
+            protocol=self.protocol,
             store=store, machine=machine, transport=Link(self, member), settings=self.settings, clock=SystemClock(),
             rng=random.Random(member), on_fatal=self.fatal.append,
         )  # fmt: skip
@@ -137,6 +140,7 @@ def add(number: int) -> bytes:
 
 
 def play(
+    protocol: type[Engine],
     directory: Path,
     count: int,
     body: Callable[[Group], Coroutine[Any, Any, None]],
@@ -145,7 +149,7 @@ def play(
     """Run `body` on a started group, then stop the remaining members."""
 
     async def run() -> None:
-        group = Group(directory, count, settings)
+        group = Group(directory, count, settings, protocol)
         try:
             for place, member in enumerate(group.members):
                 await group.start(member.id, campaign=place == 0)

@@ -1,4 +1,4 @@
-"""A Raft store on a disk that can lose unsynced writes."""
+"""A consensus store on a disk that can lose unsynced writes."""
 
 import os
 from pathlib import Path

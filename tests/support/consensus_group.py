@@ -1,4 +1,4 @@
-"""A manually driven group of Raft engines: every message, save and clock tick is an explicit step.
+"""A manually driven group of engines: every message, save and clock tick is an explicit step.
 
 Used by text scripts and unit tests. It is deterministic: random draws return their lowest value. Saved state is kept as
 plain values, so a member can be restarted from exactly that state.
@@ -16,10 +16,12 @@ from jobrunner.consensus.core.ready import HardState, Save, Send
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import Snapshot, encode_head
 from jobrunner.ids import MemberId
+from jobrunner.paxos.engine import PaxosEngine
 from jobrunner.raft.engine import RaftEngine
-from jobrunner.raft.state import Candidate, PreCandidate
+from jobrunner.raft.state import PreCandidate
 
 SETTINGS = ConsensusSettings(heartbeat_ms=50, election_ms=500, sync_hang_ms=5_000)
+PROTOCOLS: dict[str, type[Engine]] = {"raft": RaftEngine, "paxos": PaxosEngine}
 
 
 class MinimumRandom:
@@ -83,9 +85,10 @@ def entries_of_terms(members: tuple[Member, ...], terms: list[int]) -> list[Entr
 
 
 @dataclass
-class RaftGroup:
+class ManualGroup:
     count: int
     settings: ConsensusSettings = SETTINGS
+    protocol: type[Engine] = RaftEngine
     disks: dict[MemberId, Disk] = field(default_factory=dict)
     engines: dict[MemberId, Engine] = field(default_factory=dict)
     network: list[InFlight] = field(default_factory=list)
@@ -123,7 +126,7 @@ class RaftGroup:
         self.saving.pop(member, None)
         self.network = [sent for sent in self.network if sent.to != member]
         log = load_log(list(disk.entries), self.settings)
-        engine = RaftEngine(member=member, log=log, state=disk.state, settings=self.settings, rng=MinimumRandom())
+        engine = self.protocol(member=member, log=log, state=disk.state, settings=self.settings, rng=MinimumRandom())
         self.engines[member] = engine
         self._seen[member] = (describe_role(engine), engine.commit_index)
         return engine
@@ -179,7 +182,7 @@ class RaftGroup:
         raise AssertionError(f"not stable after {rounds_max} rounds")
 
     def elect(self, member: MemberId) -> Engine:
-        """Make `member` the leader and bring all members up to date."""
+        """Make `member` the leader and bring all members up to date. In Paxos, it must have the best rank."""
         self.engines[member].campaign()
         self.stabilize()
         engine = self.engines[member]
@@ -223,14 +226,12 @@ class RaftGroup:
 
 def describe_role(engine: Engine) -> str:
     match engine.role:
-        case Leader():
-            text = "leader"
-        case Candidate():
-            text = "candidate"
         case PreCandidate():
             text = "pre-candidate"
         case Follower(leader=leader):
             text = f"follower of {leader or 'nobody'}"
+        case role:
+            text = type(role).__name__.lower()
     return f"{text} in term {engine.term}"
 
 
