@@ -25,6 +25,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from functools import cache, lru_cache, partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,7 @@ REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
 MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in fstab format. May be empty.
 
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_CPUS = Path("/proc/cpuinfo" if LINUX else os.devnull)
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
@@ -444,6 +446,16 @@ def cpu_count() -> int:
             if len(numbers := _limits(group, *names)) == 2:
                 counts.append(math.ceil(numbers[0] / numbers[1]))
     return min(counts)
+
+
+def is_zen_4() -> bool:
+    """Return whether the CPU is AMD's Zen 4, the only one of its family with AVX-512. False in the fallback."""
+    with contextlib.suppress(OSError), open(_CPUS, errors="replace") as file:
+        lines = takewhile(str.strip, file)  # The first CPU.
+        fields = {name.strip(): value.split() for name, _, value in (line.partition(":") for line in lines)}
+        is_family = (fields.get("vendor_id"), fields.get("cpu family")) == (["AuthenticAMD"], ["25"])
+        return is_family and "avx512f" in fields.get("flags", ())
+    return False
 
 
 def machine_bytes() -> int:

@@ -19,6 +19,7 @@ import signal
 import socket
 import sys
 import time
+import warnings
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from importlib.util import find_spec
@@ -44,6 +45,8 @@ _ENVIRONMENT = {
     "MKL_NUM_THREADS": "1",
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
 }
+_NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
+_AVX_512 = "X86_V4 AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
 
 
 class ForkServerHandle(msgspec.Struct, frozen=True):
@@ -246,6 +249,7 @@ def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     os.environ.update(_ENVIRONMENT)
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
+        _import_numpy()
         if not one_job:
             import jobrunner.shuffle.reduce_side.fetch  # noqa: F401 - for slots that fetch from other workers
         _import_modules()
@@ -254,6 +258,24 @@ def _base_main(sock: socket.socket, *, one_job: bool) -> None:
         assert isinstance(hello, ipc.AgentHello), hello
         agent_pid = hello.agent
         ForkServer(agent, lambda server, request: _fork_from_base(server, request, agent_pid)).serve(agent_pid)
+
+
+def _import_numpy() -> None:
+    """Import numpy, without AVX-512 on a CPU on which that makes the shuffle's sorts several times slower than AVX2.
+
+    Only wheels from PyPI are known to run without AVX-512. A numpy that was compiled for this CPU would not start.
+    See findings/numpy_sorts_slowly_on_zen_4.sh.
+    """
+    spec = find_spec("numpy")
+    is_wheel = spec is not None and os.path.isdir(os.path.dirname(spec.origin or "") + ".libs")
+    if not (is_wheel and system.is_zen_4()) or os.environ.keys() & {_NUMPY_DISABLED, "NPY_ENABLE_CPU_FEATURES"}:
+        return
+    os.environ[_NUMPY_DISABLED] = _AVX_512
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Each version of numpy knows only some of the names.
+            import numpy  # noqa: F401
+    finally:
+        del os.environ[_NUMPY_DISABLED]  # A task's subprocesses may have another numpy.
 
 
 def _import_modules() -> None:

@@ -1,4 +1,4 @@
-"""Forking after using uvloop or reading CSV, when libuv's and Arrow's at-fork handlers are installed."""
+"""Forking when libuv's and Arrow's at-fork handlers are installed, and the fork server's import of numpy."""
 
 import errno
 import os
@@ -7,8 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from jobrunner import system
 from jobrunner.runtime import ipc
 from jobrunner.worker.process.forkserver import ForkServer
 
@@ -98,3 +100,35 @@ def test_new_pyarrow_with_numpy_1_is_rejected_before_forking(tmp_path: Path) -> 
         command, capture_output=True, text=True, env=env, cwd=Path(__file__).parents[4], check=False
     )
     assert result.returncode == 2 and "pip install 'pyarrow<26'" in result.stderr, result.stderr
+
+
+IMPORTS_NUMPY = """
+import os, sys
+from jobrunner import system
+from jobrunner.worker.process import forkserver
+
+system._CPUS = sys.argv[1]
+forkserver._import_numpy()
+from numpy._core._multiarray_umath import __cpu_features__ as has
+print(has.get("X86_V4", has["AVX512_SKX"]), "NPY_DISABLE_CPU_FEATURES" in os.environ)
+"""
+
+
+@pytest.mark.skipif(
+    not (Path(np.__file__).parents[1] / "numpy.libs").is_dir() or np.__version__ < "2", reason="needs numpy 2's wheel"
+)
+def test_numpy_has_no_avx_512_on_zen_4(tmp_path: Path) -> None:
+    (tmp_path / "cpus").write_text("vendor_id\t: AuthenticAMD\ncpu family\t: 25\nflags\t\t: avx2 avx512f\n\n")
+    command = [sys.executable, "-W", "error", "-c", IMPORTS_NUMPY, str(tmp_path / "cpus")]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "False False\n"
+
+
+@pytest.mark.parametrize(
+    ("vendor", "family", "flags"), [("AuthenticAMD", 25, "avx2"), ("AuthenticAMD", 26, "avx512f"), ("X", 25, "avx512f")]
+)
+def test_other_cpus_are_not_zen_4(
+    vendor: str, family: int, flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cpus").write_text(f"vendor_id\t: {vendor}\ncpu family\t: {family}\nflags\t\t: {flags}\n\n")
+    monkeypatch.setattr(system, "_CPUS", tmp_path / "cpus")
+    assert not system.is_zen_4()
