@@ -13,10 +13,9 @@ import linecache
 import os
 import re
 import sys
-from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from importlib.util import decode_source
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from operator import itemgetter
 from types import ModuleType, NoneType
 from typing import Any, BinaryIO, NoReturn, cast
@@ -34,8 +33,7 @@ Read = Callable[[bytes], tuple[Any, Any]]
 Write = Callable[[Any, Any], bytes]
 
 _NO_KEY: Any = object()
-_GROUPED_PAIRS = 1 << 10  # The size of the groups is estimated after this many pairs.
-_GROUP_BYTES, _VALUE_BYTES = 200, 12
+_DECODED_BYTES = 1 << 16  # Lines are decoded in blocks that fit in the CPU cache.
 _CACHED_BYTES_MAX = 100  # Longer lines rarely repeat.
 _PAIRS_MAX = 1 << 14  # Per block of output.
 _ATOMS = frozenset({str, bytes, int, float, bool, NoneType})
@@ -139,22 +137,20 @@ class Function(msgspec.Struct, frozen=True):
     def _grouped(
         self, run: "_Run", pairs: Iterator[Any], workspace: Workspace
     ) -> Generator[bytes, None, Iterator[Any]]:
-        """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest.
+        """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest."""
+        from jobrunner.compat.mrjob_groups import Grouper  # Submitters do not import pyarrow.
 
-        A protocol restores such pairs exactly, so they can be grouped and combined without being encoded first.
-        """
-        bytes_max = 2 * workspace.task.plan.stage(workspace.task.stage).shuffle.buffer_bytes
-        rest = None
-        while rest is None:
-            groups, rest = run.take_groups(pairs, bytes_max)
+        grouper = Grouper(pairs, 2 * workspace.task.plan.stage(workspace.task.stage).shuffle.buffer_bytes, run.printed)
+        while not grouper.is_done:
+            with run.redirected():
+                groups = grouper.take()
             combiner = _Run(self.combiner, workspace) if groups and self.combiner else None
-            if combiner and combiner.groups_by_first_field:
-                ordered = ((key, iter(groups[key])) for key in sorted(groups))
-                yield from map(Combined, combiner.encoded(combiner.reduce(ordered)))
-            else:
+            if groups and combiner and combiner.groups_by_first_field:
+                results = combiner.call(combiner.watch((key, iter(values)) for key, values in groups))
+                yield from map(Combined, combiner.encoded(results))
+            elif groups:
                 yield from run.encoded_groups(groups)
-            groups.clear()
-        return rest
+        return grouper.rest
 
     def new_job(self, workspace: Workspace) -> Any:
         """Return a new instance of the job. The first call of an attempt enters the workspace and runs the script."""
@@ -195,8 +191,9 @@ class _Run:
     def __init__(self, function: Function, workspace: Workspace) -> None:
         self._role, self._step, self._task = function.role, function.step, workspace.task
         self._stdout, self._stderr = _Lines(), workspace.reporter()
+        self.printed = self._stdout.pieces
         self._streams = _text_stream(self._stdout, "strict"), _text_stream(self._stderr, "backslashreplace")
-        with self._redirected():
+        with self.redirected():
             self._job = function.new_job(workspace)
             self._job.sandbox(_NoInput(), self._stdout, self._stderr)
             read, write = self._job.pick_protocols(self._step, self._role)
@@ -204,14 +201,16 @@ class _Run:
         self._is_read_pure = _is_pure(read)
         self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
         is_own = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
+        self._calls_mapper = self._role == "mapper" and is_own and not function.is_raw
+        self._reads_text = getattr(read, "__func__", None) is protocols.TextValueProtocol.read
         self.groups_by_first_field = self._role != "mapper" and is_own and getattr(read, "__func__", None) in _KEYED
         self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
-    def _redirected(self) -> contextlib.AbstractContextManager[None]:
+    def redirected(self) -> contextlib.AbstractContextManager[None]:
         """Capture what the job prints. Use it only while the job's code runs, because filters take turns."""
         return _replaced(sys, stdout=self._streams[0], stderr=self._streams[1])
 
-    def _watch(self, items: Iterable[Any]) -> Iterator[Any]:
+    def watch(self, items: Iterable[Any]) -> Iterator[Any]:
         from jobrunner.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
 
         return ProgressMeter(self._task.progress).watch(items)
@@ -220,10 +219,18 @@ class _Run:
         """Return the lazy results of the job's functions."""
         blocks = (re.sub(rb"\r+\n", b"\n", block) if b"\r\n" in block else block for block in blocks)
         if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
-            return self.reduce(self._decoded(groups_of(self._watch(runs_of(blocks, Fields())))))
-        lines = chain.from_iterable(block.split(b"\n")[:-1] for block in resized(blocks, BLOCK_BYTES))
-        with self._redirected():
-            return self._watch(getattr(self._job, self._method)(self._watch(map(self._read, lines)), self._step))
+            return self.call(self._decoded(groups_of(self.watch(runs_of(blocks, Fields())))))
+        pairs = self.watch(chain.from_iterable(map(self._pairs_of, resized(blocks, _DECODED_BYTES))))
+        if self._calls_mapper:
+            return self.call(pairs)
+        with self.redirected():
+            return self.watch(getattr(self._job, self._method)(pairs, self._step))
+
+    def _pairs_of(self, block: bytes) -> Iterator[tuple[Any, Any]]:
+        if self._reads_text:
+            with contextlib.suppress(UnicodeDecodeError):  # The protocol reads such lines as Latin-1.
+                return zip(repeat(None), block.decode().split("\n")[:-1])
+        return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would end at a StopIteration.
 
     def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[Any, Iterator[Any]]]:
         decode, value_of = _Decoded(self._read).__getitem__ if self._is_read_pure else self._read, itemgetter(1)
@@ -231,42 +238,24 @@ class _Run:
             key, first = decode(next(lines))
             yield key, chain((first,), map(value_of, map(decode, lines)))
 
-    def reduce(self, groups: Iterable[tuple[Any, Iterator[Any]]]) -> Iterator[Any]:
-        """Return the lazy results of the combiner or reducer for keys and their values."""
+    def call(self, arguments: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
+        """Return the lazy results of the function for each key and its value or values, as mrjob's own loop would."""
 
         def results() -> Iterator[Iterable[Any]]:
             step = self._job.steps()[self._step]
             function, first, last = (step[self._role + suffix] for suffix in ("", "_init", "_final"))
             yield (first and first()) or ()
-            for key, values in self._watch(groups):
-                yield function(key, values) or ()
+            for key, value in arguments:
+                yield function(key, value) or ()
             yield (last and last()) or ()
 
-        return self._watch(chain.from_iterable(results()))
+        return self.watch(chain.from_iterable(results()))
 
-    def take_groups(self, pairs: Iterator[Any], bytes_max: int) -> tuple[dict[str, list[int]], Iterator[Any] | None]:
-        """Group pairs of a str and an int, up to about `bytes_max`.
-
-        Also return the remaining pairs, or None if there may be further groups.
-        """
-        groups, size = defaultdict[str, list[int]](list), 0
-        with self._redirected():
-            while size < bytes_max:
-                key, count = _NO_KEY, len(groups)
-                for key, value in islice(pairs, _GROUPED_PAIRS):
-                    if type(value) is not int or type(key) is not str:
-                        return groups, chain([(key, value)], pairs)
-                    groups[key].append(value)
-                if key is _NO_KEY or self._stdout.pieces:
-                    return groups, pairs
-                size += (len(groups) - count) * (_GROUP_BYTES + len(key)) + _GROUPED_PAIRS * _VALUE_BYTES
-        return groups, None
-
-    def encoded_groups(self, groups: dict[str, list[int]]) -> Iterator[bytes]:
+    def encoded_groups(self, groups: Iterable[tuple[str, list[int]]]) -> Iterator[bytes]:
         """Yield the lines of grouped pairs as blocks."""
 
         def lines() -> Iterator[bytes]:
-            for key, values in self._watch(groups.items()):
+            for key, values in self.watch(groups):
                 if values.count(values[0]) < len(values):
                     yield from (self._write(key, value) + b"\n" for value in values)
                     continue
@@ -282,11 +271,11 @@ class _Run:
         return whole_lines(self._pieces(pairs), self._task.plan.input.line_bytes_max)
 
     def _pieces(self, pairs: Iterator[Any]) -> Iterator[bytes]:
-        pieces, write, count = self._stdout.pieces, self._write, 1
+        pieces, write, count = self.printed, self._write, 1
         key = None
         while key is not _NO_KEY:
             key = _NO_KEY
-            with self._redirected():
+            with self.redirected():
                 for key, value in islice(pairs, count):
                     pieces.append(write(key, value) + b"\n")
             block = b"".join(pieces)

@@ -249,6 +249,26 @@ def test_exception_has_the_scripts_traceback(cluster: LocalCluster, tmp_path: Pa
     assert "yield line, 1 / len(line)" in caught.value.fields["traceback"]
 
 
+def test_stop_iteration_in_a_protocol_does_not_end_the_input(cluster: LocalCluster, tmp_path: Path) -> None:
+    body = """
+JOBCONF = {'mapreduce.map.maxattempts': 1}
+class INPUT_PROTOCOL(BytesValueProtocol):
+    def read(self, line):
+        return None, next(iter(line))
+def mapper(self, _, byte):
+    yield byte, 1
+"""
+    with pytest.raises(TaskError, match="StopIteration"):
+        run(cluster, write_script(tmp_path, body), [str(tmp_path / "in.txt")], tmp_path / "out")
+
+
+def test_only_undecodable_lines_are_read_as_latin_1(cluster: LocalCluster, tmp_path: Path) -> None:
+    script = write_script(tmp_path, "def mapper(self, key, line):\n    yield key, line")
+    (tmp_path / "in.txt").write_bytes("é\u2028\x0c\n".encode() + b"\xe9\n")
+    lines, _ = run(cluster, script, [str(tmp_path / "in.txt")], tmp_path / "out")
+    assert [json.loads(line.removeprefix(b"null\t")) for line in lines[1:]] == ["é", "é\u2028\x0c"]
+
+
 @pytest.mark.parametrize(
     ("body", "options", "named"),
     [
