@@ -54,6 +54,7 @@ _OLD_NAMES = {
     "mapreduce.task.attempt.id": "mapred.task.id",
     "mapreduce.task.id": "mapred.tip.id",
     "mapreduce.task.ismap": "mapred.task.is.map",
+    "mapreduce.task.output.dir": "mapred.work.output.dir",
     "mapreduce.task.partition": "mapred.task.partition",
     "mapreduce.task.timeout": "mapred.task.timeout",
 }

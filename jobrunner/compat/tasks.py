@@ -160,7 +160,7 @@ class Pipeline(msgspec.Struct, frozen=True):
     is_reduce: bool = False
 
     def __call__(self, batches: Iterator[Any]) -> Iterator[Any]:
-        columns = (batch.columns[-1] for batch in batches)
+        columns = (batch.columns[-1] for batch in batches if len(batch))  # An empty block would end a program's input.
         blocks = chain.from_iterable(map(_expanded, columns)) if self.is_reduce else map(block_of, columns)
         if self.is_reduce:
             if (first := next(blocks, None)) is None:  # Hadoop discards what a reducer prints without input.
@@ -168,3 +168,4 @@ class Pipeline(msgspec.Struct, frozen=True):
             blocks = chain([first], blocks)
         with Workspace(self.task_setup) as workspace:
             yield from self.sink(_filtered(blocks, self.filters, workspace), workspace)
+            workspace.refuse_extra_output()

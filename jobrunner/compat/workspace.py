@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.compat.properties import environment_of
+from jobrunner.errors import Fatal
 from jobrunner.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
 from jobrunner.storage.urls import is_local, local_path, shown_url
 
@@ -48,11 +49,12 @@ class Workspace(contextlib.ExitStack):
         self.task: Task = task()
         self.directory = os.path.join(self.task.scratch_directory, "work")
         self.temporary = os.path.join(self.task.scratch_directory, "tmp")
+        self._extra_output = os.path.join(self.task.scratch_directory, "output")
         self.loaded: dict[str, Any] = {}  # What filters keep between their runs in this attempt.
         self._setup = setup
         self._log = sys.stderr
-        os.mkdir(self.directory)
-        os.mkdir(self.temporary)
+        for directory in (self.directory, self.temporary, self._extra_output):
+            os.mkdir(directory)
         for name in setup.files:
             os.symlink(self.task.file(name), os.path.join(self.directory, name))
             self.make_executable(name)
@@ -74,6 +76,12 @@ class Workspace(contextlib.ExitStack):
             root = os.path.realpath(self.task.file(name))
             if os.path.commonpath([root, path]) == root:  # An archive may contain links to other files.
                 os.chmod(path, 0o555)
+
+    def refuse_extra_output(self) -> None:
+        """Raise Fatal if the task has written files that Hadoop would add to the job's output."""
+        if names := sorted(os.listdir(self._extra_output)):
+            allowed = "output on stdout only; for several outputs, use Job(outputs=...)"
+            raise Fatal(f"mapreduce_task_output_dir: found the file {names[0]!r}, allowed: {allowed}")
 
     def reporter(self) -> "Reporter":
         """Return a new stream for a filter's stderr."""
@@ -97,6 +105,7 @@ class Workspace(contextlib.ExitStack):
             "mapreduce.task.attempt.id": f"attempt_{name}_{task.attempt}",
             "mapreduce.task.partition": str(task.partition),
             "mapreduce.task.ismap": str(is_map).lower(),
+            "mapreduce.task.output.dir": self._extra_output,
             "mapreduce.task.timeout": str(plan.attempt.timeout_ms),
             "mapreduce.output.fileoutputformat.outputdir": self._uri(shown_url(plan.output.url)),
         }

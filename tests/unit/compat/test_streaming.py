@@ -62,6 +62,7 @@ def test_reporter_lines_become_counters(capsys: pytest.CaptureFixture[str]) -> N
         ("-mapper cat -reducer \"sh -c 'kill -9 $$'\" -D stream.non.zero.exit.is.failure=false", "reducer .* signal 9"),
         ("-mapper cat -combiner false", "combiner `false`"),
         ("-mapper cat -reducer aggregate", "key b'a'"),
+        ("-mapper \"sh -c 'cat > ${mapred_work_output_dir:?}/extra'\"", "mapreduce_task_output_dir.* 'extra'"),
     ],
 )
 def test_failure_names_the_program(options: str, message: str) -> None:
