@@ -12,25 +12,22 @@ import jobrunner as jr
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused
 from tests.support.local_jobs import run_locally
-from tests.support.stores.hdfs_server import webhdfs
 
 SERVERS = {"s3": "seaweed_server", "gs": "fake_gcs_server", "abfs": "azurite_server"}
 ROWS = [{"day": date(2026, 1, 1 + n % 3), "shop": ["a/b c%", "größe"][n % 2], "n": n} for n in range(6)]
 
 
-@pytest.fixture(params=[*SERVERS, "webhdfs"])
-def root(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    if request.param == "webhdfs":
-        with webhdfs(knows_options=True) as (url, _):
-            yield f"{url.rstrip('/')}/partitions"
-        return
+@pytest.fixture(params=[*SERVERS, *(pytest.param(name, marks=pytest.mark.extended) for name in ("hdfs", "webhdfs"))])
+def root(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    if request.param not in SERVERS:
+        return f"{request.getfixturevalue('hdfs').urls[request.param]}/partitions-{request.param}"
     for variable, value in request.getfixturevalue(SERVERS[request.param]).env.items():
         monkeypatch.setenv(variable, value)
     settings: dict[str, Any] = {}
     fsspec.config.set_conf_env(settings)
     for protocol, options in settings.items():
         monkeypatch.setitem(fsspec.config.conf, protocol, options)
-    yield f"{request.param}://test/partitions"
+    return f"{request.param}://test/partitions"
 
 
 def convert(line: str) -> Iterator[dict[str, Any]]:
