@@ -4,7 +4,8 @@
 
 Runs alternate, are timed from process start to exit, and must write the same lines. jobrunner's time includes a cold
 start of three masters. Every side may use all CPUs: the input has one file for each, and Hadoop gets as many concurrent
-maps and reducers. mrjob's local runner takes minutes, so it runs only in the first `--slow-rounds`.
+maps and reducers. Streaming's default of one reducer is measured too. mrjob's local runner is slow, so it runs only in
+the first `--slow-rounds`.
 """
 
 import argparse
@@ -94,9 +95,11 @@ def sides(workload: str, source: Path) -> dict[str, list[str]]:
         }
     mapper, reducer = f"{python} map.py", f"{python} reduce.py"
     streaming = ["-input", str(source), "-output", "out", "-mapper", mapper, "-reducer", reducer]
+    one_reducer = [*jobrunner, "streaming", *streaming]
     streaming += ["-numReduceTasks", str(CPUS)]
     pipeline = f"mkdir out; cat {shlex.quote(str(source))}/* | {mapper} | LC_ALL=C sort | {reducer} > out/part-00000"
-    commands = {"jobrunner": [*jobrunner, "streaming", *streaming], "shell pipeline": ["sh", "-c", pipeline]}
+    commands = {"jobrunner": [*jobrunner, "streaming", *streaming], "jobrunner, one reducer": one_reducer}
+    commands["shell pipeline"] = ["sh", "-c", pipeline]
     if hadoop.is_available():
         java = ["java", "-cp", hadoop.class_path(alone=hadoop.STREAMING), "org.apache.hadoop.streaming.HadoopStreaming"]
         properties = [f"mapreduce.local.{side}.tasks.maximum={CPUS}" for side in ("map", "reduce")]
