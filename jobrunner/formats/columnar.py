@@ -7,7 +7,7 @@ from typing import Any, BinaryIO, ClassVar
 
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import ByteRange, NoRows, ReadContext, RecordReader, SeekingFormat, rows_of
-from jobrunner.formats.lazy import arrow, pa
+from jobrunner.formats.lazy import arrow, np, pa
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.partition_columns import file_column_types, file_columns
@@ -109,3 +109,14 @@ class ColumnarReader(RecordReader):
 
     def _bad(self, why: str) -> BadInput:
         return BadInput(f"{shown_url(self.url)}: {why}", url=self.url, offset=self._offset)
+
+
+def stored_numbers(array: pa.Array, dtype: Any) -> Any:
+    """Return the numbers of unsliced dates or timestamps as an int64 numpy array, with 0 for nulls."""
+    numbers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
+    return numbers * arrow.numbers_of(array.is_valid()) if array.null_count else numbers
+
+
+def with_numbers(array: pa.Array, numbers: Any, kind: pa.DataType) -> pa.Array:
+    """Return an array of `numbers` that is null where `array` is."""
+    return pa.Array.from_buffers(kind, len(array), [array.buffers()[0], pa.py_buffer(numbers)], array.null_count)

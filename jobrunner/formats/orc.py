@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.extras import Extra
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
+from jobrunner.formats.columnar import ColumnarReader, ColumnFormat, stored_numbers, with_numbers
 from jobrunner.formats.encoding import HEAD_BYTES, require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import arrow, np, pa, pc
@@ -180,7 +180,7 @@ class _Values:
         if kind.kind in _TIMESTAMPS:
             return self._timestamps(array, kind)
         if kind.kind == Kind.DATE and self._footer.is_julian:
-            return _with_numbers(array, from_julian(_numbers(array, np.int32)).astype(np.int32), array.type)
+            return with_numbers(array, from_julian(stored_numbers(array, np.int32)).astype(np.int32), array.type)
         if kind.kind == Kind.CHAR:  # As in Hive, the padding is not part of the value.
             return pc.ascii_rtrim(array, characters=" ")
         if kind.kind == Kind.LONG and kind.spark_type.startswith(("time", "interval")):
@@ -210,7 +210,7 @@ class _Values:
         return type(array).from_arrays(array.offsets, *children, mask=array.is_null())
 
     def _timestamps(self, array: pa.Array, kind: OrcType) -> pa.Array:
-        numbers = _numbers(array, np.int64)
+        numbers = stored_numbers(array, np.int64)
         if array.type.unit == "ns":
             numbers, rest = np.divmod(numbers, 1_000)
             if rest.any():
@@ -220,7 +220,7 @@ class _Values:
         if self._options.uncertain_times == "fail" and array.null_count < len(array):
             self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
         numbers = from_julian(numbers, per_day=DAY_US) if self._footer.is_julian else numbers
-        return _with_numbers(array, numbers, pa.timestamp("us", "UTC" if is_instant else None))
+        return with_numbers(array, numbers, pa.timestamp("us", "UTC" if is_instant else None))
 
     def _check_certain(self, numbers: Any, *, has_zone: bool, is_instant: bool) -> None:
         if has_zone and not self._zone:
@@ -246,14 +246,3 @@ class _Values:
     def _drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
             raise _Refused(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
-
-
-def _numbers(array: pa.Array, dtype: Any) -> Any:
-    """Return the numbers of dates or timestamps as an int64 numpy array, with 0 for nulls."""
-    numbers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
-    return numbers * arrow.numbers_of(array.is_valid()) if array.null_count else numbers
-
-
-def _with_numbers(array: pa.Array, numbers: Any, kind: pa.DataType) -> pa.Array:
-    """Return an array of `numbers` that is null where `array` is."""
-    return pa.Array.from_buffers(kind, len(array), [array.buffers()[0], pa.py_buffer(numbers)])

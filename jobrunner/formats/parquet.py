@@ -20,6 +20,7 @@ from jobrunner.formats.outputs import (
     StoredPart,
     refuse_input_options,
 )
+from jobrunner.formats.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.formats.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
 
 
@@ -124,11 +125,15 @@ class ParquetReader(ColumnarReader):
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         source = pq.ParquetFile(self._stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
         columns = self._options.select(self.file, source.schema_arrow.names)
+        calendar = ParquetCalendar(source)
         for number in range(source.metadata.num_row_groups):
             self._offset = _first_byte(source.metadata.row_group(number))
             if self._range.start <= self._offset < self._range.end:
                 self._check_int96(self._stream, source, number)
-                yield from source.iter_batches(rows, [number], columns, use_threads=False)
+                try:
+                    yield from map(calendar.restore, source.iter_batches(rows, [number], columns, use_threads=False))
+                except UncertainTime as error:
+                    raise self._bad(str(error)) from error
 
     def _check_int96(self, file: Any, source: Any, number: int) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""

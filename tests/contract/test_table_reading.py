@@ -1,6 +1,7 @@
 """Reading Delta and Iceberg tables that other programs wrote. Features that the libraries cannot write are handmade."""
 
 import json
+import shutil
 import struct
 import zlib
 from datetime import UTC, date, datetime
@@ -240,3 +241,13 @@ def test_iceberg_equality_deletes_are_refused(iceberg: Lake) -> None:
     add_deletes(iceberg, pa.table({"n": [1]}), manifest.DataFileContent.EQUALITY_DELETES)
     with pytest.raises(SpecError, match="has equality deletes"):
         iceberg.read()
+
+
+def test_dates_in_sparks_legacy_calendar_are_converted(tmp_path: Path) -> None:
+    lake = Lake("delta", tmp_path)
+    Path(lake.name).mkdir(parents=True)
+    shutil.copy(Path(__file__).parents[1] / "data/spark_files/old-legacy-micros.parquet", Path(lake.name, "a.parquet"))
+    types = {"day": "date", "at": "timestamp"}
+    fields = [{"name": name, "type": kind, "nullable": True, "metadata": {}} for name, kind in types.items()]
+    delta_by_hand(lake, fields, {"a.parquet": {}}, [])
+    assert {"day": date(1, 1, 1), "at": datetime(1, 1, 1, 20, 17, 40, 500_000, UTC)} in lake.read()

@@ -20,6 +20,7 @@ import pyarrow.parquet as pq
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import InputSplit
 from jobrunner.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
+from jobrunner.formats.parquet_calendar import ParquetCalendar
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 
@@ -172,7 +173,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterato
 
 def _batches(source: pq.ParquetFile, columns: list[str], split: _Split) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
-    groups = source.metadata.num_row_groups
+    groups, calendar = source.metadata.num_row_groups, ParquetCalendar(source)
     starts = [0, *accumulate(source.metadata.row_group(group).num_rows for group in range(groups))]
     if split.cuts_groups and groups < split.shards:
         first, end = (starts[-1] * shard // split.shards for shard in (split.shard, split.shard + 1))
@@ -182,7 +183,7 @@ def _batches(source: pq.ParquetFile, columns: list[str], split: _Split) -> Itera
         if row < end and starts[group + 1] > first:
             for batch in source.iter_batches(_BATCH_ROWS, [group], columns, use_threads=False):
                 if (start := max(row, first)) < (stop := min(row + len(batch), end)):
-                    yield start, batch.slice(start - row, stop - start)
+                    yield start, calendar.restore(batch).slice(start - row, stop - start)
                 if (row := row + len(batch)) >= end:
                     break
 

@@ -15,6 +15,8 @@ TYPES = """select 1 id, 'é' text, 1.50 price, x'00ff' data, map('a', 1) counts,
     timestamp_ntz'2024-07-01 12:00:00' local, array(timestamp_ntz'2024-07-01 12:00:00', null) locals,
     interval '1 02:00:00' day to second wait, interval '1-2' year to month age
     union all select 2, null, null, null, null, null, null, null, null, null"""
+OLD_TYPES = f"select *, cast(at as timestamp_ntz) local, map(day, named_struct('at', at)) times from ({OLD})"
+OLD_TYPES += " union all select null, null, array(null), null, null"
 # The second and third are both 01:30 in New York.
 ZONED = """select at, map('at', at) nested from values (timestamp'2024-07-01 12:00:00Z'),
     (timestamp'2024-11-03 05:30:00Z'), (timestamp'2024-11-03 06:30:00Z'), (timestamp'9999-12-31 00:00:00Z') t(at)"""
@@ -33,7 +35,7 @@ def keep(directory, name):
 def write(name, query, *, zone="UTC", **options):
     spark._jvm.java.util.TimeZone.setDefault(spark._jvm.java.util.TimeZone.getTimeZone(zone))
     spark.conf.set("spark.sql.session.timeZone", zone)
-    writer = spark.sql(query).coalesce(1).write.format("orc" if name.endswith(".orc") else AVRO)
+    writer = spark.sql(query).coalesce(1).write.format(AVRO if name.endswith(".avro") else name.partition(".")[2])
     writer.options(**options).save(f"{scratch.name}/{name}")
     keep(name, name)
 
@@ -59,3 +61,17 @@ write("old.avro", OLD)
 spark.conf.set("spark.sql.avro.datetimeRebaseModeInWrite", "LEGACY")
 write("old-legacy.avro", OLD)
 write("new-york-1800.avro", "select 1 id, timestamp'1800-01-01 12:00:00Z' at", zone="America/New_York")
+
+for name, dates, int96, timestamps in (
+    ("old", "CORRECTED", "CORRECTED", "INT96"),
+    ("old-legacy-dates", "LEGACY", "CORRECTED", "INT96"),
+    ("old-legacy-int96", "CORRECTED", "LEGACY", "INT96"),
+    ("old-legacy-millis", "LEGACY", "CORRECTED", "TIMESTAMP_MILLIS"),
+    ("old-legacy-micros", "LEGACY", "LEGACY", "TIMESTAMP_MICROS"),
+):
+    spark.conf.set("spark.sql.parquet.datetimeRebaseModeInWrite", dates)
+    spark.conf.set("spark.sql.parquet.int96RebaseModeInWrite", int96)
+    spark.conf.set("spark.sql.parquet.outputTimestampType", timestamps)
+    write(f"{name}.parquet", OLD_TYPES)
+write("new-york.parquet", ZONED, zone="America/New_York")
+write("new-york-1800.parquet", "select 1 id, timestamp'1800-01-01 12:00:00Z' at", zone="America/New_York")
