@@ -9,13 +9,17 @@ error it loads the table and looks again, which is also how a successor continue
 
 Publishing writes before it reads, and so does aborting, so at least one of them sees the other. Either the publisher
 stops at the gate, or the abort fences it with a commit. A job that never reached its commit leaves the table untouched.
+
+A catalog that rejects all commits rejects the fence too. So a publisher also writes a file before each transaction, and
+deletes it if the transaction is definitely rejected. Without such a file, an abort has nothing to fence.
 """
 
 import contextlib
 import os
 import random
 import time
-from collections.abc import Callable
+import uuid
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import TypeVar
@@ -50,6 +54,7 @@ STAGING, COMMITS = f"{ROOT}/table/staging", f"{ROOT}/table/commits"
 _CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
 _BACKOFF_S, _BACKOFF_MAX_S = 0.02, 2.0
 _REQUESTS_MAX = 16
+_OPEN = ".open"  # The suffix of the file for a transaction that may take effect.
 
 
 class TableRecord(msgspec.Struct, frozen=True):
@@ -149,18 +154,30 @@ class TableJob:
                 version = snapshot.version if snapshot else None
                 self.directory.put(self.record_path, msgspec.json.encode(TableRecord(target, record, layout, version)))
             failpoint("table.publish.recorded")
-            self._refuse_if_aborted()
-            failpoint("table.publish.before")
-            if snapshot is None:
-                open_table(self.address).create(self.job, "committed", layout, self.directory.url, files)
-            else:
-                snapshot.commit(self.job, "committed", target.mode, files)
+            with self._open_transaction():
+                self._refuse_if_aborted()
+                failpoint("table.publish.before")
+                if snapshot is None:
+                    open_table(self.address).create(self.job, "committed", layout, self.directory.url, files)
+                else:
+                    snapshot.commit(self.job, "committed", target.mode, files)
             failpoint("table.publish.after")
 
         if self._transact(commit, "committed") == "aborted":
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
         stored = self.record()  # Another run with this job id may have made the commit.
         self._write_manifest(self._manifest(stored.record) if stored else manifest)
+
+    @contextlib.contextmanager
+    def _open_transaction(self) -> Iterator[None]:
+        """Record that a transaction may take effect at any time, until an error proves that it is over."""
+        self.directory.put(path := f"{self._runs}/{uuid.uuid4().hex}{_OPEN}", b"open")
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, CommitRefused | SpecError) or open_table(self.address).ends_transaction(error):
+                self.directory.delete(path)
+            raise
 
     def _refuse_other_runs(self, run: str) -> None:
         """Let at most one of several clusters that run this job id proceed. Each writes before it reads."""
@@ -255,7 +272,15 @@ class TableJob:
             elif not stored.layout.table_id:  # Only the table's existence stops a publisher that creates it.
                 open_table(self.address).create(self.job, "aborted", stored.layout, self.directory.url, [])
 
-        outcome = self._transact(fence, "aborted")
+        # In this order, because the cleanup after a commit deletes these files too.
+        needs_fence = any(path.endswith(_OPEN) for path in self.directory.files(self._runs))
+        try:
+            outcome = self._transact(fence, "aborted")
+        except CommitRefused:
+            if needs_fence:
+                raise
+            self.prove_access()
+            outcome = self._mark() or "aborted"
         if outcome == "committed":
             self._write_manifest(self._manifest(stored.record))
         return outcome
@@ -287,11 +312,12 @@ class TableJob:
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""
-        if self.directory.exists(self.manifest_path):
-            return False
+        return not self.directory.exists(self.manifest_path) and self._mark() == "committed"
+
+    def _mark(self) -> Outcome | None:
         with table_errors("read", self.address):
             snapshot = open_table(self.address).load()
-            return snapshot is not None and snapshot.outcome(self.job) == "committed"
+            return snapshot.outcome(self.job) if snapshot else None
 
     def _delete(self, paths: list[str]) -> None:
         with ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX) as pool:

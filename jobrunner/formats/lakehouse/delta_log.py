@@ -83,6 +83,9 @@ class DeltaLog(Table):
         )  # fmt: skip
         _sync_log(location, 0)
 
+    def ends_transaction(self, error: Exception) -> bool:
+        return is_local(self.address.name)
+
 
 class _DeltaSnapshot(Snapshot):
     def __init__(self, address: Address, table: DeltaTable) -> None:

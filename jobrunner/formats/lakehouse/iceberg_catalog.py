@@ -15,7 +15,14 @@ from uuid import UUID
 import pyarrow as pa
 from pyiceberg import manifest
 from pyiceberg.catalog import Catalog, load_catalog
-from pyiceberg.exceptions import NamespaceAlreadyExistsError, NoSuchNamespaceError, NoSuchTableError
+from pyiceberg.exceptions import (
+    BadRequestError,
+    ForbiddenError,
+    NamespaceAlreadyExistsError,
+    NoSuchNamespaceError,
+    NoSuchTableError,
+    UnauthorizedError,
+)
 from pyiceberg.expressions import AlwaysTrue
 from pyiceberg.io import pyarrow as arrow_io
 from pyiceberg.partitioning import PartitionField as IcebergPartitionField
@@ -152,6 +159,10 @@ class IcebergCatalog(Table):
         if reason := mismatch(list(layout.schema), list(_arrow_schema(transaction.table_metadata.schema()))):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
         _commit(transaction, job, outcome, files, [])
+
+    def ends_transaction(self, error: Exception) -> bool:
+        is_rejected = isinstance(error, BadRequestError | UnauthorizedError | ForbiddenError)
+        return is_rejected or bool(self.address.catalog_file)  # SQLite runs in this process.
 
 
 def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:

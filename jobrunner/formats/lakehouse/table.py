@@ -139,6 +139,10 @@ class Table(ABC):
     def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         """Like `Snapshot.commit`, provided that the table still does not exist."""
 
+    @abstractmethod
+    def ends_transaction(self, error: Exception) -> bool:
+        """Return True if a commit that raised this cannot take effect later, as it can after a request timed out."""
+
 
 @contextmanager
 def table_errors(action: str, address: Address) -> Iterator[None]:

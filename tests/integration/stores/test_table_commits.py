@@ -3,8 +3,10 @@
 Every case runs on the local disk and on a real S3 server. The tables' own libraries read the results.
 """
 
+import contextlib
 import os
 import signal
+import sqlite3
 import uuid
 from collections.abc import Iterator
 from itertools import product
@@ -13,12 +15,15 @@ from typing import Any
 
 import pytest
 import s3fs
+from pyiceberg.catalog.sql import SqlCatalog
+from pyiceberg.exceptions import CommitStateUnknownException, ForbiddenError
 
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone
+from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import iceberg_catalog
+from jobrunner.formats.lakehouse.table import Address
 from jobrunner.protocol.worker import Winners
 from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
 
@@ -240,6 +245,71 @@ def test_pyiceberg_retries_unless_the_property_is_set_in_memory(lake: Lake, monk
     monkeypatch.setattr(iceberg_catalog, "RETRIES", "unknown")
     second.commit("j-stale", "committed", "append", [])
     assert lake.version() == 3
+
+
+@contextlib.contextmanager
+def rejecting_commits(home: Path) -> Iterator[None]:
+    with contextlib.closing(sqlite3.connect(home / "catalog.db")) as catalog:
+        for event in ("insert", "update"):
+            catalog.execute(
+                f"create trigger no_{event} before {event} on iceberg_tables begin select raise(abort, 'frozen'); end"
+            )
+        yield
+        catalog.executescript("drop trigger no_insert; drop trigger no_update")
+
+
+@pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
+@pytest.mark.parametrize("mode", ["error", "append"])
+def test_job_is_withdrawn_if_the_catalog_rejects_all_commits(lake: Lake, mode: str, tmp_path: Path) -> None:
+    job = ready(lake, mode)
+    lake.open_catalog()
+    with rejecting_commits(tmp_path):
+        with pytest.raises(CommitRefused, match="cannot commit"):
+            job.publish()
+        assert job.abort() == "withdrawn"
+    with pytest.raises(StageGone):
+        job.publish()
+    assert not [path for path in lake.files() if job.plan.job in path]
+    assert lake.rows() == OLD if mode == "append" else not lake.open_catalog().table_exists(lake.name)
+
+
+@pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
+def test_abort_needs_its_fence_while_a_publisher_may_commit(lake: Lake, tmp_path: Path) -> None:
+    job = ready(lake, "append")
+    with Process(job.publish, "table.publish.before=pause") as zombie:
+        zombie.wait_until_paused()
+        with rejecting_commits(tmp_path):
+            with pytest.raises(CommitRefused):
+                job.publish()
+            for step in (job.committer.retract, job.committer.clean_up):
+                with pytest.raises(StorageFailed, match="cannot commit"):
+                    step()
+        zombie.resume()
+        assert zombie.wait() == 0
+    assert job.abort() == "published" and lake.rows() == in_order(OLD + NEW)
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
+@pytest.mark.parametrize("error", [ForbiddenError, CommitStateUnknownException])
+def test_only_definite_answers_of_a_server_replace_the_fence(
+    lake: Lake, error: type[Exception], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """These are pyiceberg's exceptions for the HTTP statuses 403 and 504."""
+
+    def commit_table(*arguments: object) -> None:
+        raise error("the server's reason")
+
+    job = ready(lake, "append")
+    monkeypatch.setattr(SqlCatalog, "commit_table", commit_table)
+    monkeypatch.setattr(Address, "catalog_file", "")
+    with pytest.raises(CommitRefused, match="the server's reason"):
+        job.publish()
+    if error is ForbiddenError:
+        assert job.abort() == "withdrawn"
+    else:
+        with pytest.raises(StorageFailed, match="the server's reason"):
+            job.abort()
 
 
 @pytest.mark.parametrize("lake", matrix(ci=["iceberg-disk"]), indirect=True)
