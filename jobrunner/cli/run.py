@@ -5,6 +5,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, redirect_stdout
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated, Any
@@ -29,6 +30,7 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import is_table, output_format
 from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, resolve_options, select_options
+from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobHandle
@@ -74,6 +76,7 @@ def run(
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
     where, sets = ClusterOptions(cluster, directory, token_file, connect_timeout), sets or []
+    load_settings = partial(settings_of, where, config=config, sets=sets)
     is_inline = bool(arguments.options.get("inline"))
     has_cluster = bool(cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not is_inline))
     launch, prints = select_options(LaunchOptions, arguments.options), "output" not in arguments.options
@@ -87,7 +90,7 @@ def run(
     if ray:
         if cluster or directory:
             raise SpecError("--ray: given with --cluster or --dir, allowed: one of them")
-        _run_on_ray(arguments, where, launch, config=config, sets=sets, as_json=as_json)
+        _run_on_ray(arguments, launch, load_settings, as_json=as_json)
     elif has_cluster:
         if launch:
             raise SpecError("--masters, --workers, --slots: given with a running cluster, allowed: only without one")
@@ -98,7 +101,7 @@ def run(
         with temporary_output() if prints else nullcontext(arguments.options["output"]) as url:
             arguments = msgspec.structs.replace(arguments, options=arguments.options | {"output": url})
             run_here = _run_inline if is_inline else _run_embedded
-            run_here(arguments, where, launch, config=config, sets=sets, as_json=as_json, prints=prints)
+            run_here(arguments, launch, load_settings, as_json=as_json, prints=prints)
 
 
 @takes_cluster
@@ -164,11 +167,9 @@ def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
 
 def _run_embedded(
     arguments: JobArguments,
-    where: ClusterOptions,
     launch: LaunchOptions,
+    load_settings: Callable[[], Settings],
     *,
-    config: Path | None,
-    sets: list[str],
     as_json: bool,
     prints: bool,
 ) -> None:
@@ -181,7 +182,7 @@ def _run_embedded(
         from jobrunner.api.run import prepare_embedded
         from jobrunner.host import default_slots
 
-        settings = settings_of(where, config=config, sets=sets)
+        settings = load_settings()
         slots = default_slots(settings, workers=launch["workers"], slots=launch["slots"])
     except BaseException:
         launcher.discard()
@@ -208,18 +209,16 @@ def _run_embedded(
 
 def _run_inline(
     arguments: JobArguments,
-    where: ClusterOptions,
     launch: LaunchOptions,
+    load_settings: Callable[[], Settings],
     *,
-    config: Path | None,
-    sets: list[str],
     as_json: bool,
     prints: bool,
 ) -> None:
     """Run the job in this process. What its functions and a debugger print stays out of a result that is piped."""
     from jobrunner.api.inline import run_in_process
 
-    settings = settings_of(where, config=config, sets=sets)
+    settings = load_settings()
     job, request = _load(arguments)
     is_piped = as_json or (prints and not sys.stdout.isatty())
     with _signals_as_interrupts(), redirect_stdout(sys.stderr) if is_piped else nullcontext():
@@ -228,17 +227,11 @@ def _run_inline(
 
 
 def _run_on_ray(
-    arguments: JobArguments,
-    where: ClusterOptions,
-    launch: LaunchOptions,
-    *,
-    config: Path | None,
-    sets: list[str],
-    as_json: bool,
+    arguments: JobArguments, launch: LaunchOptions, load_settings: Callable[[], Settings], *, as_json: bool
 ) -> None:
     from jobrunner.api.run import prepare_on_ray
 
-    settings = settings_of(where, config=config, sets=sets)
+    settings = load_settings()
     job, request = _load(arguments)
     with _signals_as_interrupts(), prepare_on_ray(job, request, settings, launch) as (cluster, built):
         end = _run_built(cluster, built, _usable_slots(job, request, lambda: cluster.slots))
