@@ -8,8 +8,10 @@ An attempt writes only to its own directory, from which the publisher moves the 
 
 import contextlib
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from types import TracebackType
+from typing import Self
 
 from jobrunner.checksum import crc32
 from jobrunner.commit.directory.disk import Disk, FileSink, SinkLike
@@ -106,16 +108,52 @@ class OutputWriter:
         return OutputFile(output, self.name, self.records, self.bytes, checksum, self.types, self.schema)
 
 
-class AttemptOutput:
-    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
+class AttemptWriters(ABC):
+    """Base class of the built-in `AttemptFiles`. Leaving the context discards the files unless they were sealed."""
+
+    def __init__(self) -> None:
+        self._writers: dict[str, tuple[str, OutputWriter]] = {}  # Each with the name of its output, by file name.
+        self._is_sealed = False
+
+    def _finish_files(self) -> list[OutputFile]:
+        """Close all files and make their content durable. Raises OSError."""
+        for _, writer in self._writers.values():
+            writer.flush()
+        failpoint("commit.attempt.written")
+        for _, writer in self._writers.values():
+            writer.finish()
+        return [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
+
+    @abstractmethod
+    def _delete_files(self) -> None: ...
+
+    def discard(self) -> None:
+        """Close and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""
+        for _, writer in self._writers.values():
+            with contextlib.suppress(OSError):
+                writer.abandon()
+        self._delete_files()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self._is_sealed:
+            with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
+                self.discard()
+
+
+class AttemptOutput(AttemptWriters):
+    """The output files of one attempt, in its private directory."""
 
     def __init__(self, paths: StagingPaths, path: str, disk: Disk, *, hides_parts: bool) -> None:
+        super().__init__()
         self.path = path
         self._hides_parts = hides_parts
         self._paths = paths
         self._disk = disk
-        self._writers: dict[str, tuple[str, OutputWriter]] = {}
-        self._is_sealed = False
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output. Raises StageGone if the staging directory is gone."""
@@ -135,12 +173,7 @@ class AttemptOutput:
         Partitioned files are returned as summaries (see commit/listing.py).
         Raises OSError on disk errors, and StageGone if the staging directory is gone.
         """
-        for _, writer in self._writers.values():
-            writer.flush()
-        failpoint("commit.attempt.written")
-        for _, writer in self._writers.values():
-            writer.finish()
-        files = [writer.describe(output) for _, (output, writer) in sorted(self._writers.items())]
+        files = self._finish_files()
         try:
             files = summarize(files, lambda data: self._disk.write_new(os.path.join(self.path, LISTING), data))
             self._disk.sync_directory(self.path)
@@ -151,21 +184,8 @@ class AttemptOutput:
         failpoint("commit.attempt.synced")
         return files
 
-    def discard(self) -> None:
-        """Close and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""
-        for _, writer in self._writers.values():
-            with contextlib.suppress(OSError):
-                writer.abandon()
+    def _delete_files(self) -> None:
         self._disk.remove_tree(self.path)
-
-    def __enter__(self) -> "AttemptOutput":
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if not self._is_sealed:
-            self.discard()
 
 
 def open_attempt(

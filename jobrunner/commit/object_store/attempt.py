@@ -9,11 +9,10 @@ Attempts never release their own files, so a losing attempt's files never become
 
 import contextlib
 import uuid
-from types import TracebackType
 
 import msgspec
 
-from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
@@ -31,68 +30,46 @@ _staged = msgspec.json.Decoder(Staged)
 _sealed = msgspec.json.Decoder(dict[str, Staged])
 
 
-class StoreAttempt:
-    """The output files of one attempt. Leaving the context discards them unless they were sealed."""
+class StoreAttempt(AttemptWriters):
+    """The output files of one attempt, staged in the store."""
 
     def __init__(
         self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
     ) -> None:
+        super().__init__()
         self._paths, self._store, self._hides_parts = paths, store, hides_parts
-        self._partition, self._attempt, self._token = partition, attempt, token
-        self._writers: dict[str, tuple[str, OutputWriter, Sink]] = {}
-        self._is_sealed = False
+        self._identity = {"partition": partition, "attempt": attempt, "token": token}
+        self._sinks: dict[str, Sink] = {}
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output."""
         assert not self._is_sealed and is_part_name(file_name), file_name
         name = hidden_name(file_name) if self._hides_parts else file_name
         source = f"{self._paths.data(**self._identity)}/{name}"
-        metadata = {JOB: self._paths.job, TOKEN: str(self._token)}
+        metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._store.put(f"{self._paths.attempt(**self._identity)}/{name}.begun", _encode(sink.staged))
         writer = OutputWriter(sink, file_name)
-        self._writers[file_name] = (output, writer, sink)
+        self._writers[file_name], self._sinks[file_name] = (output, writer), sink
         failpoint("commit.attempt.mkdir")
         return writer
 
     def seal(self) -> list[OutputFile]:
         """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
-        for _, writer, _ in self._writers.values():
-            writer.flush()
-        failpoint("commit.attempt.written")
-        for _, writer, _ in self._writers.values():
-            writer.finish()
-        files = [writer.describe(output) for _, (output, writer, _) in sorted(self._writers.items())]
+        files = self._finish_files()
         files = summarize(
             files, lambda data: self._store.put(f"{self._paths.attempt(**self._identity)}/{LISTING}", data)
         )
-        staged = {name: sink.staged for name, (_, _, sink) in self._writers.items()}
+        staged = {name: sink.staged for name, sink in self._sinks.items()}
         self._store.put(self._paths.sealed(**self._identity), _encode(staged))
         self._is_sealed = True
         failpoint("commit.attempt.synced")
         return files
 
-    def discard(self) -> None:
-        """Withdraw and delete all files. Idempotent, and also allowed after `seal` if the attempt lost."""
-        for _, writer, sink in self._writers.values():
-            with contextlib.suppress(OSError):
-                writer.abandon()
+    def _delete_files(self) -> None:
+        for sink in self._sinks.values():
             self._store.withdraw(sink.staged)
         discard_attempt(self._paths, self._store, **self._identity)
-
-    @property
-    def _identity(self) -> dict[str, int]:
-        return {"partition": self._partition, "attempt": self._attempt, "token": self._token}
-
-    def __enter__(self) -> "StoreAttempt":
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if not self._is_sealed:
-            with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
-                self.discard()
 
 
 def open_store_attempt(

@@ -5,11 +5,10 @@ import errno
 import os
 import uuid
 from collections.abc import Iterable, Iterator
-from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Literal
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
-from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import FileSink
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of
@@ -183,51 +182,39 @@ class TableCommitter(OutputCommitter):
             raise StorageFailed(shown_url(str(error)), url=self._directory.url) from error
 
 
-class TableAttempt:
-    """The files of one attempt, at their final paths. Leaving the context discards them unless they were sealed."""
+class TableAttempt(AttemptWriters):
+    """The files of one attempt, at their final paths."""
 
     def __init__(self, job: TableJob, token: int) -> None:
+        super().__init__()
         self._job, self._token = job, token
-        self._writers: dict[str, OutputWriter] = {}
-        self._is_sealed = False
+        self._paths: list[str] = []
 
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
         assert not self._is_sealed and output == MAIN_OUTPUT, output
         path = self._job.data_path(file_name, self._token)
         sink = self._job.directory.open_new(path)
-        self._writers[path] = OutputWriter(sink, file_name, (sink.path or "") if isinstance(sink, FileSink) else "")
-        return self._writers[path]
+        writer = OutputWriter(sink, file_name, (sink.path or "") if isinstance(sink, FileSink) else "")
+        self._writers[file_name] = (output, writer)
+        self._paths.append(path)
+        return writer
 
     def seal(self) -> list[OutputFile]:
-        for writer in self._writers.values():
-            writer.finish()
-        self._job.directory.sync_names(self._writers)
-        files = [writer.describe(MAIN_OUTPUT) for _, writer in sorted(self._writers.items())]
+        files = self._finish_files()
+        self._job.directory.sync_names(self._paths)
         files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
         self._job.check_gate()  # Cleanup may be over, in which case nobody else deletes the files.
         self._is_sealed = True
         failpoint("table.attempt.written")
         return files
 
-    def discard(self) -> None:
-        for path, writer in self._writers.items():
-            with contextlib.suppress(OSError):
-                writer.abandon()
+    def _delete_files(self) -> None:
+        for path in self._paths:
             self._job.directory.delete(path)
         if not self._job.directory.exists(self._job.gate):
             self._job.directory.delete(self._job.listing_path(self._token))
             self._job.directory.prune(self._job.staging)
             self._job.directory.prune(self._job.data)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if not self._is_sealed:
-            with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
-                self.discard()
 
 
 def _input_locations(request: OutputRequest) -> Iterator[str]:
