@@ -72,7 +72,9 @@ def service() -> Iterator[Service]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=3, workers=2, slots=SLOTS // 2, settings={"input.split_files_max": 2}) as running:
+    """Without speculation, since the counters of a losing attempt, which may have set up its slot, are dropped."""
+    settings = {"input.split_files_max": 2, "attempt.speculation_percent": 0}
+    with LocalCluster(masters=3, workers=2, slots=SLOTS // 2, settings=settings) as running:
         yield running
 
 

@@ -57,8 +57,9 @@ class Home:
         (path / "job.py").write_text(JOB)
 
     def job(self, command: str = "run", target: str = "job.py") -> list[str]:
+        """Speculation would duplicate a task at a gate, in a slot that the test needs, or count its calls twice."""
         given = f"{command} {target} in --output results/out --set input.split_files_max=1"
-        return [*given.split(), "--param", f"home={self.path}"]
+        return [*given.split(), "--set", "attempt.speculation_percent=0", "--param", f"home={self.path}"]
 
     def start(self, *words: object) -> "subprocess.Popen[str]":
         argv, pipe = [sys.executable, "-m", "jobrunner", *map(str, words)], subprocess.PIPE

@@ -56,9 +56,16 @@ def processes_of(home: Path) -> list[int]:
     return [int(line.split()[0]) for line in found.splitlines() if f"{home}/nodes/" in line]
 
 
+def is_clean(home: Path) -> bool:
+    try:
+        return not [*home.glob("nodes/*/*"), *home.glob(".out*")]
+    except FileNotFoundError:  # A directory was deleted during the search.
+        return False
+
+
 def wait_until_clean(home: Path, pids: list[int]) -> None:
     wait_until(gone(pids), what="the end of the daemons")
-    wait_until(lambda: not [*home.glob("nodes/*/*"), *home.glob(".out*")], timeout_s=90, what="the cleanup")
+    wait_until(lambda: is_clean(home), timeout_s=90, what="the cleanup")
     assert not processes_of(home) and not (home / "out").exists()
 
 
