@@ -6,6 +6,9 @@
 No attempt owns a share of the rate, so the limit holds for any number of attempts, including retries, speculative
 attempts, and those on workers that the masters consider lost. Only durations are exchanged, so clocks need not agree.
 This is the generic cell rate algorithm (ITU-T I.371) with reservations.
+
+A call is never early, but it can be late, which would crowd the following second. So a permit expires soon after it is
+due, and permits are spaced slightly wider than the rate requires. The rest of that margin absorbs network jitter.
 """
 
 import math
@@ -13,7 +16,10 @@ from collections.abc import Callable
 
 import msgspec
 
-SLICE_S = 0.05  # The maximum length of a reservation, and the time for which an unused permit stays valid.
+SLICE_S = 0.05  # The maximum length of a reservation of several calls.
+MARGIN = 0.05  # The share by which permits are spaced wider.
+LATE_S = 0.03  # How long a permit stays valid. Below one call per second, it is this share of the interval.
+MISSES_MAX = 3  # After this many reservations in a row have expired unused, a starved process may be late once.
 HORIZON_S = 1.0  # No reservation starts later than this, so a new leader knows when its predecessor's have ended.
 RATE_MIN, RATE_MAX = 1e-5, 1e9  # Calls per second.
 CONCURRENCY_MAX = 10_000
@@ -35,6 +41,11 @@ class Reservation(msgspec.Struct, frozen=True):
     count: int
 
 
+def interval_s(rate: float) -> float:
+    """Return the time between two permits."""
+    return (1 + MARGIN) / rate
+
+
 class CallSchedule(msgspec.Struct):
     """The times that have been reserved under one rate limit."""
 
@@ -49,7 +60,7 @@ class CallSchedule(msgspec.Struct):
         if delay_s > HORIZON_S:
             return Reservation(delay_s - HORIZON_S / 2, 0)
         count = max(1, min(wanted, int(rate * SLICE_S)))
-        self.free_at = now + delay_s + count / rate
+        self.free_at = now + delay_s + count * interval_s(rate)
         return Reservation(delay_s, count)
 
 
@@ -57,7 +68,9 @@ class RateLimiter:
     """One process's permits. `reserve` takes the number of calls that are wanted, and may block."""
 
     def __init__(self, rate: float, reserve: Callable[[int], Reservation], clock: Callable[[], float]) -> None:
-        self._rate, self._reserve, self._clock = rate, reserve, clock
+        self._interval_s, self._reserve, self._clock = interval_s(rate), reserve, clock
+        self._late_s = LATE_S / min(rate, 1)
+        self._misses = 0
         self._starts_at = -math.inf
         self._count = 0
         self._next = 0  # The index of the next permit.
@@ -69,15 +82,16 @@ class RateLimiter:
         elapsed_s = self._clock() - self._starts_at
         if elapsed_s < 0:
             return -elapsed_s
-        if self._next:  # Late permits expire, to prevent bursts. The first is exempt, so that a busy machine proceeds.
-            self._next = max(self._next, math.ceil((elapsed_s - SLICE_S) * self._rate))
+        if self._count and self._misses < MISSES_MAX:
+            self._next = max(self._next, math.ceil((elapsed_s - self._late_s) / self._interval_s))
         if self._next >= self._count:
             return None
-        if (delay_s := self._next / self._rate - elapsed_s) > 0:
+        if (delay_s := self._next * self._interval_s - elapsed_s) > 0:
             self._is_ahead = True
             return delay_s
         self._next += 1
         self._used += 1
+        self._misses = 0
         return 0.0
 
     def renew(self) -> None:
@@ -85,6 +99,8 @@ class RateLimiter:
         wanted = 2 * self._count
         if not self._is_ahead:
             wanted = min(wanted, int(self._used * SLICE_S / max(self._clock() - self._starts_at, 1e-9)))
+        if self._count and not self._used:
+            self._misses += 1
         reservation = self._reserve(max(1, wanted))
         self._starts_at, self._count = self._clock() + reservation.delay_s, reservation.count
         self._next, self._used, self._is_ahead = 0, 0, False

@@ -1,12 +1,13 @@
 """The rate limit in simulated time: attempts with their limiters, and a succession of leaders."""
 
 import heapq
+import math
 import random
 from bisect import bisect_left
 
 import pytest
 
-from jobrunner.functions.rate_limit import SLICE_S, RateLimiter, Reservation
+from jobrunner.functions.rate_limit import LATE_S, MISSES_MAX, RateLimiter, Reservation
 from jobrunner.ids import job_id_from_number
 from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.protocol.worker import ReserveCalls
@@ -19,6 +20,7 @@ class World:
         self.rate, self.now = rate, 0.0
         self.calls: list[float] = []
         self.requests = 0
+        self.late_s = 0.0  # A process wakes up as much as this too late, one time in ten.
         self.leader = RateLimits(self.now)
         self.leader.inherit([])
 
@@ -45,7 +47,8 @@ class World:
                 delay_s = call_s[number] + (rng.random() if rng.random() < churn else 0)
                 if rng.random() < churn:
                     limiters[number] = RateLimiter(self.rate, self.reserve, lambda: self.now)
-            heapq.heappush(events, (self.now + (delay_s or 0) + 1e-7, number))
+            late_s = rng.random() * self.late_s if rng.random() < 0.1 else 0
+            heapq.heappush(events, (self.now + (delay_s or 0) + late_s + 1e-7, number))
 
     def peak(self, seconds: float) -> int:
         return max(bisect_left(self.calls, at + seconds) - index for index, at in enumerate(self.calls))
@@ -53,19 +56,30 @@ class World:
 
 @pytest.mark.parametrize("rate", [0.5, 30, 700])
 @pytest.mark.parametrize("attempts", [1, 3, 60])
-def test_limit_holds_while_attempts_and_leaders_change(rate: float, attempts: int) -> None:
+@pytest.mark.parametrize("late_s", [0, LATE_S, 0.2])
+def test_limit_holds_while_attempts_and_leaders_change(rate: float, attempts: int, late_s: float) -> None:
     world = World(rate)
+    world.late_s = late_s
     world.run([0.0] * attempts, 20, elections=(3.1, 9.0, 9.5), churn=0.005)
     assert world.calls[-1] > 15
-    for seconds in (0.1, 1, 10):
-        assert world.peak(seconds) <= rate * (seconds + SLICE_S) + 1
+    for seconds in (1, 2, 10):
+        assert world.peak(seconds) <= math.ceil(rate * seconds)
+
+
+def test_process_that_is_always_late_still_makes_calls() -> None:
+    world = World(100)
+    limiter = RateLimiter(100, world.reserve, lambda: world.now)
+    while limiter.take() != 0:
+        limiter.renew()
+        world.now += 1
+    assert world.requests == MISSES_MAX + 1
 
 
 @pytest.mark.parametrize("call_s", [[0.0], [0.0] * 60, [0.01] * 8, [0.0, 0.2, 0.2, 0.03]])
 def test_job_gets_its_whole_rate(call_s: list[float]) -> None:
     world = World(500)
     world.run(call_s, 10)
-    assert len(world.calls) > 0.93 * 5_000
+    assert len(world.calls) > 0.9 * 5_000
     assert world.leader.throttling(JOB, world.now)
 
 
