@@ -1,5 +1,6 @@
 """Global test configuration and failure reporting: daemon logs, and a final summary of failure reasons."""
 
+import contextlib
 import os
 import signal
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ import pytest
 _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
 _ON_HDFS = ("test_committers.py", "test_hdfs.py")  # These share one JVM.
 _SIMULATION = Path(__file__).parent / "simulation"
+_DOWNLOADS = ("jobrunner-tests", "huggingface", "pip", "uv")  # In the user's cache directory.
+_KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 
 
@@ -26,6 +29,25 @@ def pytest_configure() -> None:
     os.environ["SSL_CERT_FILE"] = os.devnull
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if "PYTEST_XDIST_WORKER" not in os.environ:  # Workers inherit the variable.
+        with contextlib.suppress(OSError):
+            _use_own_cache()
+
+
+def _use_own_cache() -> None:
+    """Keep the finished work of failed test jobs out of the user's cache, but share the downloads in it."""
+    from jobrunner.resume.retention import cache_store, expire
+    from jobrunner.spec.settings import ResumeSection
+
+    users = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute()
+    own = users / "jobrunner-tests-home"
+    own.mkdir(parents=True, exist_ok=True)
+    for name in _DOWNLOADS:
+        (users / name).mkdir(exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            (own / name).symlink_to(users / name)
+    os.environ["XDG_CACHE_HOME"] = str(own)
+    expire(cache_store().url, ResumeSection(expiry_ms=_KEPT_MS))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
