@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from jobrunner import open_output
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import COMMAND_S, Nodes, command, gone
+from tests.support.documentation import ROOT, blocks
 
 DRIVER = Path(__file__).with_name("driver.py")
 EXPECTED = [("seen", "shipped hello")]
@@ -105,7 +107,7 @@ class SmallRay:
 
     def __init__(self, root: Path) -> None:
         install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", sys.executable, "--target"]
-        subprocess.run([*install, str(root / "packages"), f"ray[default]=={version('ray')}"], check=True)
+        subprocess.run([*install, str(root / "packages"), f"ray[default]=={version('ray')}", "pip"], check=True)
         port, dashboard, agent = free_ports("127.0.0.1", 3)
         self.address = f"127.0.0.1:{port}"
         self.env = os.environ | {
@@ -166,6 +168,21 @@ def test_submitted_job_fits_two_cpus_ends_when_stopped_and_resumes(small: SmallR
     assert sorted(path.name[0] for path in home.glob("started/*")) == ["0", "1", "2", "2"]
     assert sorted(open_output(home / "out")) == EXPECTED
     assert len(list((home / "out").glob("part-*"))) == 2, "one reduce task for each CPU"
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_documented_program_gets_its_pip_packages_and_ray_data_reads_the_output(small: SmallRay, home: Path) -> None:
+    assert find_spec("unidecode") is None
+    [program] = [text for language, text in blocks(ROOT / "docs/ray.md") if language == "py"]
+    (home / "program.py").write_text(program.replace("/data/", f"{home}/"))
+    (home / "books").write_text("été ete hiver\n")
+    env = {name: value for name, value in small.env.items() if name != "SSL_CERT_FILE"}  # See tests/conftest.py.
+    env |= {"RAY_ADDRESS": small.address, "JOBRUNNER_CLUSTER__START_TIMEOUT_MS": "240000"}
+    found = subprocess.run(
+        [sys.executable, "program.py"], cwd=home, env=env, stdout=subprocess.PIPE, text=True, timeout=600, check=True
+    )
+    assert "{'key': 'ete', 'value': 2}" in found.stdout and "{'key': 'hiver', 'value': 1}" in found.stdout
 
 
 @pytest.mark.extended
