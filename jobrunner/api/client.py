@@ -33,6 +33,7 @@ from jobrunner.protocol.client import (
     ListJobs,
     TransferLeadership,
     Transferred,
+    limit_note_of,
 )
 from jobrunner.protocol.cluster import (
     Draining,
@@ -216,7 +217,8 @@ class Client:
 
         certificates, workers = certificates_of(self.settings.cluster), self.cluster().workers
         stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
-        committed = (one for one in self.jobs(user=user, states=[JobState.COMMITTED]) if one.output == output)
+        jobs = self.jobs(user=user, states=[JobState.COMMITTED])
+        committed = (one for one in jobs if one.output == output and not limit_note_of(one))  # Trials do not count.
         return KeptWork(stores, max((one.submitted_ms for one in committed), default=-1))
 
     def cluster_history(self) -> ClusterEventLog:

@@ -5,10 +5,12 @@
 A run always records its fingerprints, so that nobody has to plan for a resume.
 """
 
+import contextlib
 import logging
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -17,6 +19,7 @@ from msgspec.structs import asdict, replace
 from jobrunner.api.definition import JobDefinition
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.api.shipping.stage_fingerprint import CodeFingerprint, JobFingerprinter
+from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import TABLE
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
@@ -28,10 +31,18 @@ from jobrunner.ids import JobId, StageName
 from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
-from jobrunner.resume.records import JOURNAL, digest, encode_records, run_of
-from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms
+from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_of
+from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
+from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import ResumeSection
-from jobrunner.storage.urls import canonical_url, refuse_password, refuse_ray_working_directory, shown_url
+from jobrunner.storage.urls import (
+    canonical_url,
+    is_local,
+    local_path,
+    refuse_password,
+    refuse_ray_working_directory,
+    shown_url,
+)
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
     from jobrunner.resume.matching import History, KeptTask, StageMatch
@@ -114,8 +125,32 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "") -> "History |
         if history.damaged:
             logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
         if any(history.known_tasks()):
+            history.runs = {id: replace(run, inputs=_untouched(run)) for id, run in history.runs.items()}
             return history
     return None
+
+
+def _untouched(run: Run) -> list[InputFile]:
+    """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
+
+    Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.
+    The parts of a job's output are exempt, because deleting their links in a store changes their inodes.
+    """
+
+    @cache
+    def is_output(directory: str) -> bool:
+        parent = os.path.dirname(directory)
+        return os.path.exists(os.path.join(directory, SUCCESS)) or (parent != directory and is_output(parent))
+
+    def is_touched(file: InputFile) -> bool:
+        if file.is_external and file.mtime_ns > 0 and is_local(file.url):
+            with contextlib.suppress(OSError):
+                changed_ns = os.stat(path := local_path(file.url)).st_ctime_ns
+                is_later = changed_ns > max(file.mtime_ns, (time_of(run.run) + 1) * 1_000_000)
+                return is_later and not is_output(os.path.dirname(path))
+        return False
+
+    return [replace(file, mtime_ns=-1) if is_touched(file) else file for file in run.inputs]
 
 
 class Resumption:
@@ -179,6 +214,10 @@ class Resumption:
         except OSError as error:
             reason = shown_url(error.strerror or str(error))
             raise SpecError(f"checkpoint: cannot write to {shown_url(self._checkpoint)}: {reason}") from error
+        with contextlib.suppress(OSError):
+            for lineage in store.expired(user_of(self._lineage), self._settings.expiry_ms):
+                if lineage != self._lineage:
+                    store.delete(lineage)
 
 
 # --- fingerprints ----------------------------------------------------------------------------------------------------

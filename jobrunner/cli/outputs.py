@@ -141,7 +141,8 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
     from jobrunner.storage.urls import canonical_url
 
     user, running = this_user(), set[str]()
-    stores: list[Store] = [cache_store(), *([checkpoint_store(canonical_url(checkpoint))] if checkpoint else [])]
+    shared = checkpoint_store(canonical_url(checkpoint)) if checkpoint else None
+    stores: list[Store] = [cache_store()]
     if _has_cluster(where):
         try:
             with open_client(replace(where, connect_timeout_s=where.connect_timeout_s or _CONNECT_S)) as client:
@@ -150,7 +151,7 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
         except Unavailable:
             print("the cluster is not reachable: skipping its workers on other machines", file=sys.stderr)
             stores += stores_in_cluster_directory(directory) if (directory := locate(where).directory) else []
-    for store in stores:
+    for store in [*stores, *filter(None, [shared])]:
         try:
             for lineage in store.lineages(scope_of(user, output and canonical_url(output))):
                 if not store.names(lineage):  # Some object stores list deleted directories for a while.
@@ -167,6 +168,8 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
                 else:
                     print(line)
         except OSError as error:
+            if store is shared:
+                raise SpecError(f"checkpoint: {store}: {error.strerror or error}") from error
             print(f"{store}: {error.strerror or error}", file=sys.stderr)
 
 

@@ -19,7 +19,7 @@ import msgspec
 from jobrunner.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
 from jobrunner.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.rpc.tls import Certificates, client_context
-from jobrunner.storage.filesystem import open_filesystem
+from jobrunner.storage.filesystem import open_filesystem, stat_info
 from jobrunner.storage.urls import is_local, local_path, scheme_of, shown_url
 
 ROUTE = "/finished"  # Where a worker serves its store.
@@ -38,14 +38,24 @@ def new_id() -> str:
     return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(4)}"
 
 
+def time_of(id: str) -> int:
+    """Return the Unix time in ms at which an id was created."""
+    return int(id[:12], 16)
+
+
 def started_ms(lineage: str) -> int:
     """Return the Unix time at which a lineage began."""
-    return int(lineage.partition(".")[2][:12], 16)
+    return time_of(lineage.partition(".")[2])
 
 
 def scope_of(user: str, output: str | None = None) -> str:
     """Return the prefix of a user's lineages for one output, or for all outputs."""
     return digest(user)[:8] + ("" if output is None else f"{digest(user, output)[:16]}.")
+
+
+def user_of(lineage: str) -> str:
+    """Return the prefix of all lineages of the same user."""
+    return lineage[:8]
 
 
 class Store:
@@ -74,6 +84,16 @@ class Store:
     def create(self, lineage: str) -> None:
         """Create a lineage's directory, unless it exists."""
         raise NotImplementedError
+
+    def written_ms(self, lineage: str) -> int:
+        """Return the Unix time of the last write to a lineage, or -1 if the store does not know it."""
+        raise NotImplementedError
+
+    def expired(self, scope: str, expiry_ms: int) -> list[str]:
+        """Return the lineages of a scope that have not been written to for this long."""
+        limit_ms = time.time() * 1000 - expiry_ms
+        old = (name for name in self.lineages(scope) if started_ms(name) < limit_ms)
+        return [name for name in old if 0 <= self.written_ms(name) < limit_ms]
 
     def lineages(self, scope: str = "") -> list[str]:
         """Return the lineages with a prefix from `scope_of`, oldest first for each output."""
@@ -129,6 +149,9 @@ class DirectoryStore(Store):
 
     def create(self, lineage: str) -> None:
         os.makedirs(os.path.join(self.url, lineage), exist_ok=True)
+
+    def written_ms(self, lineage: str) -> int:
+        return os.stat(os.path.join(self.url, lineage)).st_mtime_ns // 1_000_000
 
 
 def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
@@ -186,6 +209,11 @@ class RemoteStore(Store):
         if scheme_of(self.url) not in _BUCKETS:
             with self._at(lineage) as (filesystem, path):
                 filesystem.makedirs(path, exist_ok=True)
+
+    def written_ms(self, lineage: str) -> int:
+        with self._at(lineage) as (filesystem, path):
+            times = [stat_info(info, "").mtime_ns for info in filesystem.ls(path, detail=True)]
+        return max(times, default=-1) // 1_000_000
 
 
 class WorkerStore(Store):

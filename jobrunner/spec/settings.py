@@ -302,9 +302,9 @@ class ResumeSection(Section, frozen=True):
             ge=0,
         ),
     ] = 53_687_091_200
-    expiry_ms: Annotated[int, about("how long such work is kept after its last task finished", unit="ms", ge=1)] = (
-        604_800_000
-    )
+    expiry_ms: Annotated[
+        int, about("how long work is kept after its last task, also in a checkpoint", unit="ms", ge=1)
+    ] = 604_800_000
 
 
 class StorageSection(Section, frozen=True):

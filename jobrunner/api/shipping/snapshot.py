@@ -53,7 +53,9 @@ from jobrunner.runtime.loading.process_settings import read_settings, read_varia
 from jobrunner.runtime.loading.restore import Place
 from jobrunner.runtime.random_numbers import global_generator, global_generator_name
 
-READS_ANY_ATTRIBUTE = frozenset({"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"})
+READS_ANY_ATTRIBUTE = frozenset(
+    {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
+)
 _READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
 _READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # pandas and DuckDB resolve globals in query strings.
 _NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)

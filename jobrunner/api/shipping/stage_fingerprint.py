@@ -2,7 +2,7 @@
 
     functions ─► globals, closures, defaults, classes and modules, as `snapshot.py` finds them
               ─► top-level statements that configure a library, or that create a value which cannot be compared
-              ─► the source of modules that only tasks import, and the files of small installed packages
+              ─► the source of modules that only tasks import, and installed packages (`file_digests.py`)
 
 The result has one hash for each of these parts, under a name that tells the user what has changed. Comments and line
 numbers are in none of them.
@@ -11,34 +11,42 @@ numbers are in none of them.
 import ast
 import contextlib
 import decimal
-import hashlib
-import importlib.util
+import dis
 import os
 import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from itertools import islice
-from types import CodeType, FunctionType, MethodType, ModuleType
+from itertools import islice, pairwise
+from pathlib import PurePath
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
 
+from jobrunner.api.shipping.file_digests import PackageDigest, file_digest, package_digest
 from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names
 from jobrunner.api.shipping.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.planner.code_bundle import MAIN_ALIAS, Bundle
 from jobrunner.resume.records import digest
-from jobrunner.runtime.loading.fingerprint import global_names, has_foreign_metaclass
+from jobrunner.runtime.loading.fingerprint import global_names, has_foreign_metaclass, module_of_globals, nested_code
 from jobrunner.runtime.loading.importing import is_main_guard
 from jobrunner.runtime.loading.process_settings import LOOKUPS, looked_up, read_settings
 from jobrunner.runtime.loading.restore import Place
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
-_PACKAGE_FILES_MAX, _PACKAGE_BYTES_MAX = 100, 4 << 20  # Larger packages are identified by their version alone.
 _WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
+_ALWAYS_USED = frozenset({"codecs", "_codecs", "copyreg"})  # Python itself reads their registries.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
+_SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Called for its effect.
+_WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
+_UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
+# pydantic derives these attributes from a model's fields and methods. They contain addresses, which vary by process.
+_DERIVED = re.compile(
+    r"__pydantic_(core_schema|validator|serializer|setattr_handlers|parent_namespace)__|__signature__"
+)
 _SEEDING = re.compile(rb"seed\w*\s*\(")
 
 
@@ -61,7 +69,7 @@ class JobFingerprinter:
             for module in bundle.modules
             if module.was_imported
         }
-        self._packages: dict[str, str] = {}
+        self._packages: dict[str, PackageDigest] = {}
 
     def of(self, functions: dict[str, Any], others: Iterable[Any] = ()) -> CodeFingerprint:
         """Fingerprint functions by their role, such as "map function". `others` are those of other stages."""
@@ -96,10 +104,16 @@ class JobFingerprinter:
                 return True
         return any(map(_SEEDING.search, sources))
 
-    def package(self, name: str) -> str:
-        if name not in self._packages:
-            self._packages[name] = _package_digest(name)
-        return self._packages[name]
+    def packages(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the digests of these installed packages, and of those that the small ones import."""
+        found, unread = dict[str, str](), list(names)
+        for name in unread:
+            if name not in found and name not in sys.stdlib_module_names and name not in ("jobrunner", ""):
+                if name not in self._packages:
+                    self._packages[name] = package_digest(name)
+                found[name] = self._packages[name].digest
+                unread += self._packages[name].imports
+        return found
 
 
 def _field_names(kind: type) -> list[str]:
@@ -114,7 +128,7 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
 
     node: ast.stmt
     binds: frozenset[str]  # The globals that it assigns.
-    calls: frozenset[str]  # `a` for each statement of the form `a.b.c(...)` in it.
+    calls: frozenset[str]  # `a` for each call `a.b.c(...)` in it whose result is dropped, or that looks like a setter.
     modifies: frozenset[str]  # `a` for each assignment to `a.b` or `a[b]` in it.
 
 
@@ -134,6 +148,7 @@ def _statement(statement: ast.stmt) -> _Statement:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 binds.add(node.name)
+                calls.update(_root(one) for one in node.decorator_list if "register" in _called(one))
                 continue
             case ast.alias():
                 binds.add(node.asname or node.name)
@@ -141,6 +156,10 @@ def _statement(statement: ast.stmt) -> _Statement:
                 binds.add(node.id)
             case ast.Expr(value=ast.Call()):
                 calls.add(_root(node.value))
+            case ast.Call(func=ast.Name(id="setattr"), args=[target, *_]):
+                modifies.add(_root(target))
+            case ast.Call() if _SETTER.match(_called(node)):
+                calls.add(_root(node))
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
                 modifies.add(_root(node))
         nodes += ast.iter_child_nodes(node)
@@ -153,33 +172,18 @@ def _root(node: ast.expr) -> str:
     return node.id if isinstance(node, ast.Name) else ""
 
 
-# --- installed packages ----------------------------------------------------------------------------------------------
+def _called(node: ast.expr) -> str:
+    """Return `c` for `a.b.c(...)`, and for the decorator `a.b.c`."""
+    function = node.func if isinstance(node, ast.Call) else node
+    return str(getattr(function, "attr", None) or getattr(function, "id", ""))
 
 
-def _package_digest(name: str) -> str:
-    """Hash the files of a small package, which is often reinstalled or edited without a new version number."""
-    try:
-        spec = importlib.util.find_spec(name)
-        if spec is None:
-            return "absent"
-        roots = list(spec.submodule_search_locations or ())
-        files = list(islice(_code_files(roots), _PACKAGE_FILES_MAX + 1)) if roots else [spec.origin or ""]
-        if len(files) > _PACKAGE_FILES_MAX or sum(map(os.path.getsize, files)) > _PACKAGE_BYTES_MAX:
-            return ""
-        content = hashlib.sha256()
-        for path in sorted(files):
-            with open(path, "rb") as file:
-                content.update(file.read())
-        return content.hexdigest()[:24]
-    except (ImportError, ValueError, OSError):  # The module has no files, or they are in an archive.
-        return ""
-
-
-def _code_files(roots: list[str]) -> Iterator[str]:
-    for root in roots:
-        for directory, children, names in os.walk(root):
-            children[:] = [name for name in children if name != "__pycache__"]
-            yield from (os.path.join(directory, name) for name in names if name.endswith((".py", ".so")))
+def _passed_globals(code: CodeType) -> Iterator[str]:
+    """Yield the globals that the code uses as a whole, and not just to read an attribute."""
+    for one in nested_code(code):
+        for load, following in pairwise(each for each in dis.get_instructions(one) if each.opname != "EXTENDED_ARG"):
+            if load.opname == "LOAD_GLOBAL" and following.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+                yield load.argval
 
 
 def _package_of(value: Any) -> str:
@@ -215,15 +219,38 @@ class _StageSnapshot(JobSnapshot):
             if function is not None:
                 self._add_value(function, ("", role))
         self._read_all()
-        while self._add_skipped() | self._add_statements():
+        while self._add_skipped() | self._add_statements() | self._add_unpickled():
             self._read_all()
 
     # --- what is reached ---
 
     def visit(self, value: Any) -> None:
-        if isinstance(value, type | ModuleType | FunctionType) and not self.is_own(package := _package_of(value)):
+        is_code = isinstance(value, type | ModuleType | FunctionType | BuiltinFunctionType)
+        if is_code and not self.is_own(package := _package_of(value)):
             self._packages.add(package)
         super().visit(value)
+
+    def _add_function(self, function: FunctionType) -> None:
+        super()._add_function(function)
+        if (module := module_of_globals(function)) is None or not self.is_own(module.__name__):
+            return
+        code, namespace = function.__code__, function.__globals__
+        modules = {name: namespace[name] for name in global_names(code) if isinstance(namespace.get(name), ModuleType)}
+        modules = {name: value for name, value in modules.items() if self.is_own(value.__name__)}
+        for name in modules.keys() & _passed_globals(code) if modules else ():  # The callee may read any attribute.
+            self._add_globals(modules[name].__name__, list(vars(modules[name])))
+        if "__doc__" in global_names(code):
+            self._add_value(module.__doc__, (module.__name__, "__doc__"))
+
+    def _add_class(self, kind: type) -> None:
+        """Also add the globals in annotations that are strings, which libraries evaluate to convert data."""
+        is_new = id(kind) not in self.class_numbers
+        super()._add_class(kind)
+        if is_new and self.is_own(kind.__module__) and isinstance(hints := vars(kind).get("__annotations__"), dict):
+            words, namespace = re.findall(r"\w+", repr([*hints.values()])), vars(sys.modules[kind.__module__])
+            words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
+            self.names |= dict.fromkeys(words)
+            self._add_globals(kind.__module__, words)
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
         """Unlike a whole job's snapshot, tell `eval(text)` from `model.eval()`."""
@@ -256,6 +283,17 @@ class _StageSnapshot(JobSnapshot):
                 self._skipped.append((value, (number, name)))
         return len(self._skipped) < len(skipped)
 
+    def _add_unpickled(self) -> bool:
+        """If the code loads a pickle, add the classes and functions that it may name. Return whether any is new."""
+        count = len(self._values)
+        if _UNPICKLERS & (self._packages | self._imported) and self.names.keys() & {"load", "loads", "Unpickler"}:
+            for module in sorted({*self._job.statements, *self._job.snapshot.modules} & sys.modules.keys()):
+                for name, value in list(vars(sys.modules[module]).items()):
+                    is_defined = isinstance(value, type | FunctionType) and value.__module__ == module
+                    if is_defined and id(value) not in self._other_methods:
+                        self._add_value(value, (module, name))
+        return len(self._values) > count
+
     def _add_statements(self) -> bool:
         """Add the top-level statements whose effect no value shows, and what they use. Return whether any is new."""
         handles = {self._global_of(place) for one in self._values.values() if one.handle for place in one.places}
@@ -283,10 +321,19 @@ class _StageSnapshot(JobSnapshot):
             value, package = namespace[name], _package_of(namespace[name])
             if self.is_own(package) and name in statement.calls and isinstance(value, FunctionType | ModuleType):
                 return True  # A function of the job may configure anything.
-            is_used = package not in _WITHOUT_EFFECT and package in self._packages | self._imported
-            if is_used and not self.is_own(package) and (callable(value) or isinstance(value, ModuleType)):
+            if self._may_use(package) and (callable(value) or isinstance(value, ModuleType)):
                 return True
         return False
+
+    def _may_use(self, package: str) -> bool:
+        """Return whether the functions may use a library. Any third-party package may use any other."""
+        if package in _WITHOUT_EFFECT or self.is_own(package):
+            return False
+        used = self._packages | self._imported | _ALWAYS_USED
+        if package in sys.stdlib_module_names:
+            return package in used
+        others = {name.partition(".")[0] for name in used} - sys.stdlib_module_names - _WITHOUT_EFFECT - {""}
+        return not all(map(self.is_own, others))
 
     def _include(self, module: str, statement: _Statement) -> None:
         self._included[statement] = module
@@ -294,6 +341,21 @@ class _StageSnapshot(JobSnapshot):
         names = [node.id for node in nodes if isinstance(node, ast.Name)]
         self.names |= dict.fromkeys([*names, *(node.attr for node in nodes if isinstance(node, ast.Attribute))])
         self._add_globals(module, names)
+
+    def _files_read(self, module: str, statement: _Statement) -> Iterator[str]:
+        """Yield the paths that a statement may pass to a library, such as the database that it opens."""
+        namespace = vars(sys.modules[module])
+        home = os.path.dirname(namespace.get("__file__") or "")
+        for call in (node for node in ast.walk(statement.node) if isinstance(node, ast.Call)):
+            if _root(call) in statement.calls and self.is_own(_package_of(namespace.get(_root(call)))):
+                continue
+            nodes = list(ast.walk(call))
+            values = [node.value for node in nodes if isinstance(node, ast.Constant)]
+            values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]
+            texts = [str(value) for value in values if isinstance(value, str | PurePath)]
+            if not any(map(_WRITE_MODE.fullmatch, texts)):
+                paths = (os.path.join(start, text) for text in texts for start in ("", home))
+                yield from (path for path in paths if not path.endswith((".log", ".py")) and os.path.isfile(path))
 
     # --- how it is hashed ---
 
@@ -313,6 +375,25 @@ class _StageSnapshot(JobSnapshot):
         if type(value) is CallLimits:  # They change only the timing, and are often lowered after a failure.
             return "limits"
         return super()._of_object(value)
+
+    def _reduce(self, value: Any) -> list[Any]:
+        match f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}":
+            case "pydantic.Decorator":  # Like those in _DERIVED, the other attributes of these two contain addresses.
+                return [value.func, value.info]
+            case "pydantic.TypeAdapter":
+                return [value._type, value._config]
+            case "msgspec.Factory":  # It cannot be pickled.
+                return [value.factory]
+        return super()._reduce(value)
+
+    def _internals(self, kind: type) -> dict[str, Any]:
+        found = super()._internals(kind)
+        found = {name: found[name] for name in found if name != "__firstlineno__" and not _DERIVED.fullmatch(name)}
+        if issubclass(kind, msgspec.Struct):  # Its options are not in its `__dict__`.
+            config = kind.__struct_config__
+            found |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
+            found["fields"] = kind.__struct_encode_fields__, kind.__struct_defaults__
+        return found
 
     def _of_function(self, function: FunctionType) -> Any:
         result = super()._of_function(function)
@@ -343,8 +424,7 @@ class _StageSnapshot(JobSnapshot):
     def result(self) -> CodeFingerprint:
         parts: dict[str, str] = {}
         for kind, shape in zip(list(self.classes), self._shapes, strict=True):
-            internals = {name: value for name, value in self._internals(kind).items() if name != "__firstlineno__"}
-            parts[f"class {self._label(kind)}"] = digest(shape, self.fingerprint(internals))
+            parts[f"class {self._label(kind)}"] = digest(shape, self.fingerprint(self._internals(kind)))
         for one in list(self._values.values()):
             names = [self._name(place) for place in one.places if "." not in place[1]]
             parts |= dict.fromkeys(names, one.fingerprint.hex())
@@ -353,6 +433,10 @@ class _StageSnapshot(JobSnapshot):
         for module in dict.fromkeys(self._included.values()):
             included = [ast.dump(one.node) for one in self._job.statements[module] if one in self._included]
             parts[f"a top-level statement of {module}"] = digest(included)
+        for statement, module in self._included.items():
+            parts |= {
+                f"the file {os.path.relpath(path)!a}": file_digest(path) for path in self._files_read(module, statement)
+            }
         parts |= self._module_parts()
         if not {"import_module", "__import__"}.isdisjoint(self.names):
             self._doubts.append("the code imports modules by computed names")
@@ -372,15 +456,17 @@ class _StageSnapshot(JobSnapshot):
                 parts[f"module {name}"] = self.fingerprint(list(code_of_unimported(name)[0])[:1]).hex()
             elif name not in shipped and "." not in name and not self.is_own(name):
                 self._packages.add(name)
-        for name in sorted(self._packages - sys.stdlib_module_names - {"jobrunner", ""}):
-            parts[f"package {name}"] = self._job.package(name)
+        parts |= {f"package {name}": value for name, value in sorted(self._job.packages(self._packages).items())}
         settings = read_settings()
         for name in (decimal.__name__, *sorted({"locale", "numpy"} & self._packages & settings.keys())):
             parts[f"a setting of {name}"] = digest(settings[name])
         return parts
 
     def _variables(self) -> tuple[str, ...]:
-        """Return the variables that are looked up by name. For other lookups, any string in the code may be a name."""
+        """Return the variables that are looked up by name. For other lookups, any string in the code may be a name.
+
+        A string such as "APP_" may be a prefix.
+        """
         if LOOKUPS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
             return ("TZ",)
         codes = set(self.codes)
@@ -393,4 +479,6 @@ class _StageSnapshot(JobSnapshot):
             item for one in texts if type(one) in (tuple, list, set, frozenset, dict) for item in islice(one, 1_000)
         ]
         words = {word for text in texts if type(text) is str for word in re.findall(r"\w+", text[:1_000])}
-        return tuple(sorted({"TZ", *filter(None, found), *words.intersection(os.environ)} - {"_"}))
+        prefixes = tuple(word for word in words if word.endswith("_") and word.strip("_"))
+        named = [name for name in os.environ if name in words or name.startswith(prefixes)]
+        return tuple(sorted({"TZ", *filter(None, found), *named} - {"_"}))

@@ -117,6 +117,10 @@ def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home:
     assert list(home.cache.iterdir()) == []
 
 
+def test_gc_fails_if_it_cannot_read_the_checkpoint(home: Home) -> None:
+    assert "checkpoint: " in home.run("gc", "--checkpoint", "job.py/below", "--delete", status=2)[1]
+
+
 @pytest.fixture
 def other_file_system(home: Home) -> Iterator[None]:
     if not os.access("/dev/shm", os.W_OK) or os.stat("/dev/shm").st_dev == home.path.stat().st_dev:
@@ -173,8 +177,9 @@ def test_cluster_reuses_work_from_any_worker_until_gc_or_commit(home: Home, clus
     holder = max(range(2), key=lambda at: len(list(cluster.directory.glob(f"worker-{at}/finished/*/*"))))
     cluster.client.drain_worker(holder)  # The other worker must fetch its work.
     home.edit("sun(number", "sum(number")
-    assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume")[1]
-    assert (home.calls, home.totals) == (sorted([*range(FILES)] * 2), TOTALS)
+    home.run(*words, "--limit", 1)  # A trial of the fix must not discard the work.
+    assert f"{FILES} of {FILES} in map" in home.run(*words, "--resume", "--if-exists", "replace")[1]
+    assert (home.calls, home.totals) == (sorted([0, *range(FILES), *range(FILES)]), TOTALS)
     wait_until(lambda: not any(cluster.directory.glob(f"worker-{1 - holder}/finished/*")), what="the deletion")
     assert "nothing to reuse" in home.run(*words, "--resume", "--if-exists", "replace")[1]
 

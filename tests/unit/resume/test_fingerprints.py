@@ -1,10 +1,12 @@
 """Which edits change the fingerprint of the map stage."""
 
 import sys
+import zlib
 from typing import Any
 
 import pytest
 
+from jobrunner.api.shipping.pickling import pack_job
 from tests.support.resumable import Project, project  # noqa: F401 - a fixture
 
 FLOW = """
@@ -166,6 +168,114 @@ def test_only_settings_that_affect_output_count(flow: Project) -> None:
     assert map_parts(flow, harmless, queue="etl", slots_max=1) == before
     assert map_parts(flow, {"input.encoding": "latin-1"})["input.encoding"] != before["input.encoding"]
     assert map_parts(flow, reducers=5)["the number of reducers"] != before["the number of reducers"]
+
+
+INDIRECT = """
+from __future__ import annotations
+import dataclasses, hashlib, pickle, string, typing
+import helper
+from jobrunner import Job
+{setup}
+
+def parse(line):
+    yield line, {use}
+
+def total(key, values):
+    yield key, min(values)
+
+job = Job(map=parse, reduce=total)
+"""
+INNER = (
+    "@dataclasses.dataclass\nclass Inner:\n    size: int = 111\n@dataclasses.dataclass\nclass Outer:\n    inner: Inner"
+)
+MODEL = """
+import pydantic
+class Model(pydantic.BaseModel):
+    size: int = pydantic.Field(default_factory=lambda: {factory})
+    @pydantic.field_validator("size")
+    @classmethod
+    def grown(cls, size):
+        return size + {added}
+ADAPTER = pydantic.TypeAdapter(list[Model])
+"""
+LARGE = {f"site-packages/lib/{number}.txt": "" for number in range(200)} | {
+    "site-packages/lib/__init__.py": "",
+    "site-packages/lib-1.dist-info/direct_url.json": "{}",
+    "site-packages/lib-1.dist-info/RECORD": "lib/__init__.py,sha256=111,0",
+}
+
+
+@pytest.mark.parametrize(
+    ("setup", "use", "files"),
+    [
+        pytest.param(INNER, "typing.get_type_hints(Outer)", {}, id="string annotation"),
+        pytest.param(MODEL.format(factory=111, added=0), "Model()", {}, id="pydantic default"),
+        pytest.param(MODEL.format(factory=0, added=111), "ADAPTER", {}, id="pydantic validator"),
+        pytest.param("import msgspec\nclass Row(msgspec.Struct, tag='111'): pass", "Row()", {}, id="msgspec option"),
+        pytest.param(
+            "import msgspec\nclass Row(msgspec.Struct):\n    a: int = msgspec.field(default_factory=lambda: 111)",
+            "Row()", {}, id="msgspec default",
+        ),
+        pytest.param("import codecs\ncodecs.register_error('flow', lambda _: 111)", "line", {}, id="codec"),
+        pytest.param(
+            "import lib, deep\ndeep.SIZE = 111", "lib", {"site-packages/lib.py": "", "site-packages/deep.py": ""},
+            id="setting of another package",
+        ),
+        pytest.param("class Model:\n    size = 111", "pickle.loads(line)", {}, id="class in a pickle"),
+        pytest.param("", "'{0.SIZE}'.format(helper)", {"helper.py": "SIZE = 111"}, id="module as an argument"),
+        pytest.param("__doc__ = '111'", "__doc__", {}, id="docstring"),
+        pytest.param("setattr(string, 'size', 111)", "string.size", {}, id="setattr"),
+        pytest.param("def init():\n    string.size = 111\nREADY = init()", "string.size", {}, id="assigned setter"),
+        pytest.param(
+            "import lib\n@lib.register\ndef hook():\n    return 111", "lib.hooks",
+            {"site-packages/lib.py": "hooks = []\nregister = lambda hook: hooks.append(hook)"}, id="registration",
+        ),
+        pytest.param("HASH = hashlib.md5(open('salt', 'rb').read())", "HASH", {"salt": "111"}, id="file in a handle"),
+        pytest.param(
+            "import lib", "lib", {"site-packages/lib/__init__.py": "", "site-packages/lib/words": "111"},
+            id="package data",
+        ),
+        pytest.param(
+            "import lib", "lib", {"site-packages/lib.py": "import deep", "site-packages/deep.py": "SIZE = 111"},
+            id="package of a package",
+        ),
+        pytest.param("import lib", "lib", LARGE, id="large package from a repository"),
+    ],
+)  # fmt: skip
+def test_indirect_dependency_counts_but_the_reducer_does_not(
+    project: Project,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    setup: str,
+    use: str,
+    files: dict[str, str],
+) -> None:
+    files = {"flow.py": INDIRECT.format(setup=setup, use=use), "helper.py": ""} | files
+    for name, text in files.items():
+        project.write(name, text)
+    monkeypatch.syspath_prepend(project.home / "site-packages")
+    monkeypatch.setattr("string.size", 0, raising=False)
+    assert changed_by(project, "min(values)", "max(values)") == set()
+    before = map_parts(project)
+    [name] = [name for name, text in files.items() if "111" in text]
+    project.write(name, files[name].replace("111", "112"))
+    assert map_parts(project) != before
+
+
+@pytest.mark.parametrize("use", ["environ['APP_MODE']", "environ[f'APP_{line}']"])
+def test_only_variables_that_the_code_may_read_count(
+    project: Project,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    use: str,
+) -> None:
+    project.write("helper.py", "")
+    project.write("flow.py", INDIRECT.format(setup="from os import environ", use=use))
+    monkeypatch.setenv("APP_MODE", "fast")
+    before = map_parts(project)
+    monkeypatch.setenv("SECRET", "hunter2")
+    job, plan = project.plan()
+    assert plan.resume is not None and plan.resume.fingerprints[0].parts == before
+    assert "APP_MODE" in plan.resume.variables and "SECRET" not in plan.resume.variables
+    assert b"hunter2" not in zlib.decompress(pack_job(job))
 
 
 METHODS = """

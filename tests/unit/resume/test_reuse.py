@@ -11,6 +11,8 @@ import pytest
 
 from jobrunner.api.shipping.stage_fingerprint import JobFingerprinter
 from jobrunner.errors import CorruptData, SpecError
+from jobrunner.resume.stores import checkpoint_store, scope_of
+from jobrunner.storage.urls import canonical_url
 from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
@@ -75,6 +77,15 @@ def test_changed_input_reruns_its_task_and_all_reduces_even_if_only_order_change
     project.write("in/1.txt", "a 2\na 1\n")
     os.utime("in/1.txt", (1e9, 1e9))
     assert project.resume().reused == {"map": 3, "reduce": 0}
+
+
+def test_input_rewritten_with_its_size_and_time_is_read_again(project: Project) -> None:
+    fail_in_reduce(project)
+    before = os.stat("in/1.txt")
+    project.write("in/1.txt", Path("in/1.txt").read_text().replace("a 1", "a 7"))
+    os.utime("in/1.txt", ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert project.resume().reused == {"map": 3, "reduce": 0}
+    assert project.resume().reused == {"map": 4, "reduce": 2}
 
 
 def test_tasks_are_found_by_their_input_when_files_are_added_and_removed(project: Project) -> None:
@@ -294,6 +305,18 @@ def test_checkpoint_alone_suffices_and_holds_no_parameter(project: Project, chec
     assert not project.store.lineages()
     assert not any(b"hunter2" in path.read_bytes() for path in Path("shared").rglob("*.jsonl"))
     assert project.resume(**options).reused == ALL_MAPS
+
+
+@pytest.mark.parametrize("checkpoint", ["shared", "memory://checkpoints/expiry"])
+def test_next_job_deletes_the_expired_work_of_its_user_in_a_checkpoint(project: Project, checkpoint: str) -> None:
+    store, ann = checkpoint_store(canonical_url(checkpoint)), str(project.home)[-40:]
+    fail_in_reduce(project, checkpoint=checkpoint, user=ann)
+    [failed] = store.lineages(scope_of(ann))
+    project.plan({"resume.expiry_ms": 1}, checkpoint=checkpoint, user="bob")
+    project.plan(checkpoint=checkpoint, user=ann, output="other")
+    assert failed in store.lineages()
+    project.plan({"resume.expiry_ms": 1}, checkpoint=checkpoint, user=ann, output="other")
+    assert failed not in store.lineages() and store.lineages(scope_of(ann))
 
 
 def test_unusable_checkpoint_is_an_error(project: Project) -> None:

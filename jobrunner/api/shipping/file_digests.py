@@ -1,0 +1,75 @@
+"""Digests of the files that a job depends on but does not ship, such as its installed packages.
+
+Workers compare the version of every package. These digests cover the packages that change without a new version: small
+ones, which are edited in place, and those installed from a directory or a repository.
+"""
+
+import contextlib
+import hashlib
+import importlib.util
+import os
+import re
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+
+import msgspec
+
+_FILES_MAX, _BYTES_MAX = 200, 4 << 20  # Of a small package. The second also applies to a single file.
+_IMPORT = re.compile(rb"\n[ \t]*(?:import|from) +([A-Za-z_]\w*)(?=[.,;]| +(?:import|as)\b| *[#\r\n])")
+
+
+class PackageDigest(msgspec.Struct, frozen=True):
+    """`digest` is "" if only the version identifies the package. A small one lists the neighbors that it imports."""
+
+    digest: str = ""
+    imports: tuple[str, ...] = ()
+
+
+def file_digest(path: str) -> str:
+    """Hash the content of a file, or the size and modification time of a large one. Return "" if it is unreadable."""
+    with contextlib.suppress(OSError):
+        status = os.stat(path)
+        if status.st_size > _BYTES_MAX:
+            return f"{status.st_size} {status.st_mtime_ns}"
+        return _hash(Path(path).read_bytes())
+    return ""
+
+
+def package_digest(name: str) -> PackageDigest:
+    """Describe a top-level module or package, without importing it."""
+    try:
+        spec = importlib.util.find_spec(name)
+        if spec is None:
+            return PackageDigest()
+        roots = list(spec.submodule_search_locations or ())
+        files = list(islice(_files(roots), _FILES_MAX + 1)) if roots else [spec.origin or ""]
+        if len(files) > _FILES_MAX or sum(map(os.path.getsize, files)) > _BYTES_MAX:
+            records = (record for root in roots or files for record in _direct_records(os.path.dirname(root)))
+            own = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)
+            lines = sorted(line for record in records for line in own.findall(record))
+            return PackageDigest(_hash(*lines) if lines else "")
+        contents = {path: Path(path).read_bytes() for path in sorted(files)}
+    except (ImportError, ValueError, OSError):  # The module has no files, or they are in an archive.
+        return PackageDigest()
+    sources = (b"\n%b\n" % content for path, content in contents.items() if path.endswith(".py"))
+    imports = {found.decode() for source in sources for found in _IMPORT.findall(source)}
+    site = os.path.dirname((roots or files)[0])
+    installed = (one for one in sorted(imports) if os.path.isdir(f"{site}/{one}") or os.path.isfile(f"{site}/{one}.py"))
+    return PackageDigest(_hash(*contents.values()), tuple(installed))
+
+
+def _hash(*contents: bytes) -> str:
+    return hashlib.sha256(b"\0".join(contents)).hexdigest()[:24]
+
+
+def _files(roots: list[str]) -> Iterator[str]:
+    for root in roots:
+        for directory, children, names in os.walk(root):
+            children[:] = [name for name in children if name != "__pycache__"]
+            yield from (os.path.join(directory, name) for name in names)
+
+
+def _direct_records(directory: str) -> list[bytes]:
+    """Return the file lists, with checksums, of the distributions that do not come from an index (PEP 610)."""
+    return [(path.parent / "RECORD").read_bytes() for path in Path(directory).glob("*.dist-info/direct_url.json")]
