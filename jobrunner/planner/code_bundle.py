@@ -5,7 +5,6 @@ The client builds the bundle and only worker processes open it. It is opaque to 
 
 import functools
 import io
-import os
 import pickle
 import weakref
 import zlib
@@ -163,16 +162,10 @@ def _reduce_weak(weak: Any) -> Any:
     return type(weak), (dict(weak),)
 
 
-def _reduce_environment(environment: Any) -> Any:
-    """Refer to the worker's own variables, as after `from os import environ`. The submitter's may hold credentials."""
-    return getattr, (os, "environb" if environment is os.environb else "environ")
-
-
 REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
     {
         CodeType: _reduce_code,
         functools.cached_property: _reduce_cached_property,
-        type(os.environ): _reduce_environment,
         weakref.WeakKeyDictionary: _reduce_weak,  # functools.singledispatch uses one.
         weakref.WeakValueDictionary: _reduce_weak,
     },

@@ -12,6 +12,7 @@ import contextlib
 import io
 import linecache
 import logging
+import os
 import re
 import sys
 import zlib
@@ -47,6 +48,7 @@ from jobrunner.runtime.loading.fingerprint import (
     module_of_globals,
     nested_code,
     operations,
+    reduce_environment,
 )
 from jobrunner.runtime.loading.importing import is_main_guard
 from jobrunner.runtime.loading.process_settings import read_settings, read_variables
@@ -430,6 +432,8 @@ class _SnapshotPickler(CodePickler):
             return restore.make_cell, ()
         if kind is CachedFunction and not snapshot.is_named(value):
             return reduce_cached(value)
+        if value is os.environ:
+            return reduce_environment(value)
         if name := global_generator_name(value):
             return global_generator, (name,)
         return super().reducer_override(value)

@@ -23,6 +23,7 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -379,7 +380,8 @@ class DaemonActor:
 
     def _was_restarted(self) -> bool:
         ray: Any = importlib.import_module("ray")
-        return bool(ray.get_runtime_context().was_current_actor_reconstructed)
+        with warnings.catch_warnings(action="ignore"):  # Ray uses its own deprecated API, and tells the driver.
+            return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
     def _log_path(self) -> Path:
         return self._own / f"{self._spec.role}.log"

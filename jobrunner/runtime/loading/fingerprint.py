@@ -10,6 +10,7 @@ import dis
 import hashlib
 import inspect
 import marshal
+import os
 import sys
 import threading
 from collections.abc import Iterable
@@ -191,7 +192,7 @@ class Fingerprinter:
         """Return the components that pickle would save."""
         if type(value) is CachedFunction and not self.is_named(value):
             return [value.__wrapped__, value.cache_parameters()]
-        reducer = REDUCERS.get(type(value))
+        reducer = reduce_environment if value is os.environ else REDUCERS.get(type(value))
         reduced = reducer(value) if reducer else value.__reduce_ex__(5)
         if isinstance(reduced, str):  # The name of a global.
             module = getattr(value, "__module__", None)
@@ -199,6 +200,11 @@ class Fingerprinter:
             return [_plain_name(module), reduced, getattr(value, "__dict__", None) if self.is_own(module) else None]
         make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
         return [make, arguments, state, items and list(items), pairs and dict(pairs)]
+
+
+def reduce_environment(environment: Any) -> tuple[Any, ...]:
+    """Pickle `os.environ` by reference, because the submitter's variables may hold credentials."""
+    return getattr, (os, "environ")
 
 
 def is_large_atom(value: Any) -> bool:
