@@ -7,11 +7,15 @@ from contextlib import contextmanager
 
 @contextmanager
 def gc_paused() -> Iterator[None]:
-    """Disable garbage collection. Nearly all objects created by imports survive, so collecting would waste time."""
+    """Disable garbage collection, and exempt all existing objects from it afterwards.
+
+    Nearly all objects created by imports survive, so traversing them would waste time and copy the pages of a fork.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
+        gc.freeze()
         if was_enabled:
             gc.enable()

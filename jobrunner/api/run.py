@@ -100,6 +100,7 @@ def prepare_embedded(
     built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
     check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
+    cluster.wait_for_masters()
     return built
 
 

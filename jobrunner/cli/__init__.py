@@ -20,10 +20,12 @@ Job validation and planning belong in `api`, and cluster startup in `cluster`.
 def main() -> None:
     """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
     from jobrunner.cli.stdio import escape_unprintable, ignore_stderr_errors, open_closed
+    from jobrunner.gc_pause import gc_paused
 
     open_closed()
     escape_unprintable()
     ignore_stderr_errors()
-    from jobrunner.cli.app import run_app
+    with gc_paused():
+        from jobrunner.cli.app import run_app
 
     run_app()

@@ -11,6 +11,7 @@ from typer.core import TyperGroup
 from jobrunner.cli.stdio import redirect_to_devnull
 from jobrunner.errors import INTERRUPTED, JobrunnerError, SpecError
 from jobrunner.files import name_in_errors
+from jobrunner.gc_pause import gc_paused
 
 _HELP = (
     "Run map/reduce jobs in Python. Output is complete and written exactly once, even if machines fail.\n\n"
@@ -166,6 +167,8 @@ def run_app() -> None:
     """Run the command in sys.argv and exit."""
     requested = sys.argv[1] if len(sys.argv) > 1 else ""
     try:
-        make_app(requested if requested in _COMMANDS else "")()
+        with gc_paused():
+            app = make_app(requested if requested in _COMMANDS else "")
+        app()
     finally:
         gc.freeze()  # Skip the garbage collection of all imported modules at exit.

@@ -29,6 +29,7 @@ from jobrunner.cli.options import (
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import is_table, output_format
+from jobrunner.gc_pause import gc_paused
 from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, resolve_options, select_options
 from jobrunner.spec.settings import Settings
 
@@ -179,7 +180,6 @@ def _run_embedded(
     launch = resolve_options(LaunchOptions, launch)
     launcher = prefork_embedded()  # Fork first: it is unsafe once there is user code, a loop or threads.
     try:
-        from jobrunner.api.run import prepare_embedded
         from jobrunner.host import default_slots
 
         settings = load_settings()
@@ -191,7 +191,9 @@ def _run_embedded(
         _signals_as_interrupts(),
         launcher.start(settings, masters=launch["masters"], workers=launch["workers"], slots=slots) as cluster,
     ):
-        # The user's imports may be slow, so overlap them with master startup.
+        with gc_paused():  # These imports and the user's overlap with the startup of the masters.
+            from jobrunner.api.run import prepare_embedded
+
         job, request = _load(arguments, prints=prints)
         request = msgspec.structs.replace(request, is_printed=prints)
         built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)

@@ -2,7 +2,6 @@
 
 import contextlib
 import fcntl
-import gc
 import itertools
 import logging
 import os
@@ -87,7 +86,6 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
 
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.freeze()  # Exclude imported modules from garbage collection to keep pauses short.
     directory.refresh_member(master_id)
     config = _master_config(directory, master_id)
     serving = serve_master(

@@ -1,8 +1,8 @@
 """The embedded cluster: masters and workers that are forked from one `jobrunner run` and exit with it.
 
     command ─fork─► fork server: imports Arrow in the meantime
-        │ imports everything that masters, workers and clients need
-        ├─fork─► supervisor: waits
+        │ imports what it shares with masters and workers
+        ├─fork─► supervisor: imports the rest of their modules, and waits
         │ start(directory) ───────────────►  ├─fork─► master 0..n
         │                                    ├─fork─► worker 0..n   (the first one uses that fork server)
         └ stop or death (closes the socket) ► terminates them all, then exits
@@ -15,13 +15,13 @@ SIGHUP and `timeout` also reach all of them, but only the command reacts: it nee
 """
 
 import contextlib
+import itertools
 import logging
 import os
 import select
 import shutil
 import signal
 import socket
-import sys
 import tempfile
 import threading
 import time
@@ -44,8 +44,10 @@ from jobrunner.cluster.run_directory import (
     save_finished,
 )
 from jobrunner.errors import JobrunnerError, Unavailable
+from jobrunner.gc_pause import gc_paused
 from jobrunner.ids import JobId
 from jobrunner.resume.retention import cache_store, expire
+from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings import ResumeSection, Settings
 
 if TYPE_CHECKING:
@@ -56,11 +58,14 @@ logger = logging.getLogger(__name__)
 
 _STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
 _CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
+_LISTEN_S, _LISTEN_POLL_S = 0.5, 0.004
 _RESTARTS_MAX = 100
 _EARLY_EXITS_MAX = 5  # This many consecutive false starts are a crash loop.
 _EARLY_EXIT_S = 10.0  # An exit within this time of starting is a false start.
 _RESTART_DELAY_S = 0.2
 _FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat.
+
+_launches = itertools.count()
 
 
 class EmbeddedCluster(JobCluster):
@@ -81,6 +86,13 @@ class EmbeddedCluster(JobCluster):
         super().begin_job(job, output, is_unique=is_unique)
         self._limits = self.settings.resume
         threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
+
+    def wait_for_masters(self) -> None:
+        """Wait briefly until the masters listen. A client that dials earlier would back off for longer than that."""
+        deadline = time.monotonic() + _LISTEN_S
+        for address in self.addresses:
+            while not _is_listening(address) and time.monotonic() < deadline:
+                time.sleep(_LISTEN_POLL_S)
 
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         def listen() -> None:
@@ -121,6 +133,14 @@ class EmbeddedCluster(JobCluster):
                     cache_store().delete(lineage)
         elif self._limits is not None:
             save_finished(self.directory, self._limits)
+
+
+def _is_listening(address: str) -> bool:
+    try:
+        socket.create_connection(split_address(address), _LISTEN_S).close()
+    except OSError:
+        return False
+    return True
 
 
 class EmbeddedLauncher:
@@ -175,22 +195,23 @@ def _delete_killed_runs(limits: ResumeSection) -> None:
 def prefork_embedded() -> EmbeddedLauncher:
     """Fork the fork server and the supervisor. Call this before the process has an event loop.
 
-    Modules needed by the daemons and the client are imported between the two forks, so that the children share them.
+    Each module is imported just before the first fork that shares it, so that imports run once and in parallel.
     If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
     """
-    from jobrunner.gc_pause import gc_paused
     from jobrunner.runtime.loading.importing import refuse_during_import
+    from jobrunner.worker.process.forkserver import start_fork_server
+    from jobrunner.worker.process.processes import run_child
 
     refuse_during_import()
-    with gc_paused():
-        _import_for_all()
-        from jobrunner.worker.process.forkserver import start_fork_server
-        from jobrunner.worker.process.processes import run_child
-
+    if system.can_fork():
+        with gc_paused():
+            _import_for_all()
     fork_server = start_fork_server(one_job=True)
     if system.can_fork():
         with gc_paused():
-            _import_for_children()
+            _import_for_rpc()
+            if next(_launches):  # A program that runs many jobs should not import these for each.
+                _import_for_daemons()
     ours, theirs = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, theirs, fork_server))
     pid = system.start_process(main, close=[ours])
@@ -201,8 +222,11 @@ def prefork_embedded() -> EmbeddedLauncher:
 
 
 def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle") -> int:
-    if "jobrunner.master.service.server" not in sys.modules:  # This is a fresh interpreter, not a fork.
-        _import_for_children()
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
+    with gc_paused():
+        _import_for_rpc()
+        _import_for_daemons()
     return _Supervisor(command, fork_server).run()
 
 
@@ -262,8 +286,6 @@ class _Supervisor:
         self._wake, self._waker = socket.socketpair()
 
     def run(self) -> int:
-        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-            signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
         signal.signal(signal.SIGCHLD, lambda *_: None)
         for wakeable in (self._wake, self._waker):
             wakeable.setblocking(False)
@@ -409,14 +431,12 @@ def _import_for_all() -> None:
     import jobrunner.worker.directory  # noqa: F401
 
 
-def _import_for_children() -> None:
-    """Import the modules that masters and workers need, so that the children share them."""
+def _import_for_rpc() -> None:
+    """Import the modules that the command shares with masters and workers."""
     import encodings.idna  # noqa: F401 - the first connection of each process would import it
-    import gc
 
-    import jobrunner.cluster.daemons
-    import jobrunner.master.service.server
-    import jobrunner.worker.daemon.agent  # noqa: F401
+    import jobrunner.cluster.directory
+    import jobrunner.rpc.client  # noqa: F401
     from jobrunner.protocol.messages import message_decoder
     from jobrunner.spec.settings_file import parse_settings
 
@@ -425,7 +445,16 @@ def _import_for_children() -> None:
 
     with contextlib.suppress(ImportError):
         import uvloop  # noqa: F401
-    gc.freeze()
+
+
+def _import_for_daemons() -> None:
+    """Import the modules that only masters and workers need."""
+    import jobrunner.cluster.daemons
+    import jobrunner.master.service.server
+    import jobrunner.worker.daemon.agent  # noqa: F401
+    from jobrunner.protocol.messages import message_decoder
+
+    message_decoder(strict=True)
 
 
 def _become_daemon(path: Path, name: str, close: list[socket.socket]) -> None:

@@ -46,6 +46,9 @@ class FakeCluster:
     def begin_job(self, job: str, output: str, *, is_unique: bool) -> None:
         pass
 
+    def wait_for_masters(self) -> None:
+        pass
+
     def job_committed(self, lineage: str) -> None:
         pass
 
