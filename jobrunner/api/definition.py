@@ -212,6 +212,7 @@ class JobDefinition:
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     _settings: Mapping[str, object] = field(default_factory=dict, repr=False, compare=False)
     _named: dict[tuple[int, str], InputFormat] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _chain: tuple[Step, ...] = field(default=(), init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         read_resource_request(self.cpus, self.memory, self.gpus)
@@ -228,6 +229,7 @@ class JobDefinition:
             raise SpecError(f"steps: given together with {keys}, allowed: one or the other")
         if not all(isinstance(step, Step) for step in self.steps):
             raise _invalid("steps", self.steps, "a list of Step(...)")
+        object.__setattr__(self, "_chain", tuple(self.steps) or (self._only_step(),))
         for source in self.sources:
             if not self._graph:
                 replace(self.first, map=cast(Any, source.map))  # Validates this map against the step's other functions.
@@ -336,19 +338,19 @@ class JobDefinition:
     @property
     def chain(self) -> tuple[Step, ...]:
         """The job's steps in order; never empty."""
-        if self.steps:
-            return tuple(self.steps)
+        return self._chain
+
+    def _only_step(self) -> Step:
         function = self.map or next((source.map for source in self.inputs if source.map is not None), None)
         if function is None or (self.map is None and not all(source.map for source in self.inputs)):
             raise SpecError("map: not given, allowed: a function of one record")
-        only = Step(
+        return Step(
             map=function,
             reduce=self.reduce,
             combine=self.combine,
             partition=self.partition,
             sort_values=self.sort_values,
         )
-        return (only,)
 
     @property
     def stages(self) -> "tuple[StageNode, ...]":
