@@ -24,6 +24,8 @@ from jobrunner.ids import TaskId
 _NUMPY = "numpy.random"
 _SEEDED = 0x80000000  # The first word of a Mersenne Twister after seeding. The first draw overwrites it.
 _task: TaskId | None = None  # The most recently seeded task.
+_seed = 0  # Its seed for `random`.
+_twin = random.Random(0)
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
@@ -36,10 +38,10 @@ def draw_seeds() -> tuple[int, int]:
 
 def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
     """Seed the global and adopted generators for a task. `seeds` come from `draw_seeds`."""
-    global _task
+    global _task, _seed
     _task = task
     for_random, for_numpy = seeds or (task.job, task.job)  # Plans from older clients have no seeds.
-    random.seed(_derive(for_random))
+    random.seed(_seed := _derive(for_random))
     _finder.seed = struct.unpack("4I", _derive(f"numpy {for_numpy}").to_bytes(16))
     numpy_random: Any = sys.modules.get(_NUMPY)
     if numpy_random is not None:
@@ -51,10 +53,14 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
 
 
 def drawn_generators() -> tuple[bool, bool, bool]:
-    """Return whether the task may have drawn from `random`, from `numpy.random`, and from the job's own RNGs."""
+    """Return whether the task may have drawn from `random`, from `numpy.random`, and from the job's own RNGs.
+
+    Call this once, after the task, because it draws a number itself.
+    """
+    _twin.seed(_seed)  # Cheaper than reading the state.
     numpy_random: Any = sys.modules.get(_NUMPY)
     of_numpy = numpy_random and numpy_random.get_state(legacy=False)["state"].get("key", [0])[0] != _SEEDED
-    return random.getstate()[1][0] != _SEEDED, bool(of_numpy), bool(_generators)
+    return random.getrandbits(64) != _twin.getrandbits(64), bool(of_numpy), bool(_generators)
 
 
 def advance_generators(values: Iterable[Any]) -> None:

@@ -1,5 +1,6 @@
 """An attempt's random numbers are determined by its task."""
 
+import random
 import subprocess
 import sys
 
@@ -7,7 +8,7 @@ import numpy as np
 import pytest
 
 from jobrunner.ids import JobId, StageName, TaskId
-from jobrunner.runtime.random_numbers import seed_task
+from jobrunner.runtime.random_numbers import drawn_generators, seed_task
 
 _TASK = "TaskId(JobId('j-1'), StageName('map'), {}), (1, 2)"
 
@@ -38,10 +39,19 @@ def test_seeding_does_not_load_numpy_random() -> None:
 
 
 def test_each_task_gets_distinct_random_numbers() -> None:
-    import random
-
     def draw(partition: int) -> float:
         seed_task(TaskId(JobId("j-1"), StageName("map"), partition), (1, 2))
         return random.random()
 
     assert draw(1) == draw(1) != draw(2)
+
+
+@pytest.mark.parametrize(
+    ("task", "has_drawn"),
+    [("pass", False), ("random.Random().random()", False), ("random.random()", True), ("random.gauss(0, 1)", True),
+     ("random.random(); random.seed(1)", True)],
+)  # fmt: skip
+def test_draws_from_random_are_detected(task: str, has_drawn: bool) -> None:
+    seed_task(TaskId(JobId("j-1"), StageName("map"), 0), (1, 2))
+    exec(task, {"random": random})
+    assert drawn_generators()[0] is has_drawn
