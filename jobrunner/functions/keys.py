@@ -215,6 +215,7 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
     datetime: _encode_datetime,
     tuple: _encode_tuple,
 }
+KEY_TYPES = frozenset(_ENCODERS)
 
 
 def normalize_key(key: Any) -> Any:

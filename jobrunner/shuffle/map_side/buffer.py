@@ -11,12 +11,9 @@ from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from datetime import date, datetime
-from decimal import Decimal
 from itertools import chain, count, islice
 from numbers import Integral
 from operator import countOf, itemgetter, length_hint
-from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -32,7 +29,7 @@ from jobrunner.formats.values.object_reuse import (
     is_large,
     item_bytes,
 )
-from jobrunner.functions.keys import DECODABLE, encode_joined, encode_keys, joined_keys, normalize_key
+from jobrunner.functions.keys import DECODABLE, KEY_TYPES, encode_joined, encode_keys, joined_keys, normalize_key
 from jobrunner.functions.pickling import NO_LAYOUT, Layout, RowPickler, layouts, load_rows
 from jobrunner.functions.reducers import BuiltinReducer, Count, Mean, Sum
 from jobrunner.functions.user_function import BadPair
@@ -68,7 +65,6 @@ _TABLE_BYTES = 216  # The same for a set, a dict or an instance.
 
 _PAIR_TYPES = {tuple, list}
 _SMALL = IMMUTABLE - {str, bytes}
-_KEY_TYPES = {NoneType, bool, int, float, Decimal, str, bytes, date, datetime, tuple}  # These need no validation.
 
 
 def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
@@ -500,7 +496,7 @@ def _key_bytes(keys: list[Any]) -> int:
     size, items = _GROUP_BYTES * len(keys), keys
     while items:
         kinds = set(map(type, items))
-        if not kinds <= _KEY_TYPES:
+        if not kinds <= KEY_TYPES:  # Other types need validation.
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys))
         size += _OBJECT_BYTES * len(items) + (0 if kinds <= _SMALL else sum(map(length_hint, items)))
         if tuple not in kinds:

@@ -324,46 +324,31 @@ class MapOutputWriter:
     def _write(
         self, counters: Callable[[], dict[str, int]], input_digest: int, side_partitions: Sequence[Iterable[Any]]
     ) -> BlockSummary:
-        path = Path(self._path)
-        make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         held = join_rows(self._held) if self._held else key_columns([]).with_values(value_column([]))
         self._held = []
         # The digest is order-independent, so small outputs are digested in one pass rather than per reducer.
         are_few = not (self._spills or self._headers) and 0 < rows_bytes(held) <= self._plan.batch_bytes
-        digest, rows = rows_digest(held.column("key"), held.column("value")) if are_few else 0, 0
-        with PartitionFile(path.with_suffix(".tmp")) as file:
-            for batches in self._final_partitions(held):
-                digested = _DigestedBatches(chain(self._headers, batches))
-                rows += write_partition(file, batches if are_few else digested, self._plan)
-                rows -= sum(map(len, self._headers))
-                digest += digested.digest
-            rows += sum(write_partition(file, batches, self._plan) for batches in side_partitions)
-            digest &= (1 << 64) - 1
-            size = file.publish(
-                path,
-                attempt=self._attempt,
-                token=self._token,
-                digest=digest,
-                counters=counters(),
-                input_digest=input_digest,
-            )
+        summary = write_partitions(
+            Path(self._path), self._final_partitions(held), self._plan, self._attempt, self._token, input_digest,
+            counters, side_partitions=side_partitions,
+            digest=rows_digest(held.column("key"), held.column("value")) if are_few else None,
+        )  # fmt: skip
         if self._partitioner is not None:
             self._partitioner.close()
         for runs in self._spills:
             Path(getattr(runs[0], "path")).unlink(missing_ok=True)  # noqa: B009
-        weights = Weights(
-            heaviest_partitions(file.lengths, file.rows[: self._reducers]), self._heavy_hitters.heaviest()
-        )
-        return BlockSummary(digest, rows, size, len(self._spills), weights)
+        rows = summary.rows - self._reducers * sum(map(len, self._headers))
+        weights = Weights(summary.weights.partitions, self._heavy_hitters.heaviest())
+        return BlockSummary(summary.digest, rows, summary.bytes, len(self._spills), weights)
 
     def _final_partitions(self, held: Any) -> Iterator[Iterable[Any]]:
         """Yield the sorted batches of each reducer."""
         for reducer, last in enumerate(self._partitions(held)):
-            if not self._spills:
-                yield last.chunks()
-                continue
-            runs = [*(spill[reducer] for spill in self._spills), last]
-            yield phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
+            batches = last.chunks()
+            if self._spills:
+                runs = [*(spill[reducer] for spill in self._spills), last]
+                batches = phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
+            yield chain(self._headers, batches)
 
 
 def write_block(
@@ -393,28 +378,35 @@ def write_partitions(
     token: Token,
     input_digest: int,
     counters: Callable[[], dict[str, int]],
+    *,
+    side_partitions: Iterable[Iterable[Any]] = (),
+    digest: int | None = None,
 ) -> BlockSummary:
-    """Write a block file, given the sorted batches of each partition. `counters` is called after the last batch."""
+    """Write a block file, given the sorted batches of each partition. `counters` is called after the last batch.
+
+    `side_partitions` come last, and have no part in the digest and the weights. Pass the `digest` if it is known.
+    """
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
-    rows = digest = 0
+    digester = _Digester()
     with PartitionFile(path.with_suffix(".tmp")) as file:
-        for digested in map(_DigestedBatches, partitions):
-            rows += write_partition(file, digested, plan)
-            digest = (digest + digested.digest) & ((1 << 64) - 1)
+        for batches in partitions:
+            write_partition(file, map(digester.add, batches) if digest is None else batches, plan)
+        weights = Weights(heaviest_partitions(file.lengths, file.rows))
+        for batches in side_partitions:
+            write_partition(file, batches, plan)
+        digest = digester.digest if digest is None else digest
         size = file.publish(
             path, attempt=attempt, token=token, digest=digest, counters=counters(), input_digest=input_digest
         )
-    return BlockSummary(digest, rows, size, 0, Weights())
+    return BlockSummary(digest, sum(file.rows), size, 0, weights)
 
 
-class _DigestedBatches:
-    """A pass-through iterable that accumulates the digest of its batches."""
+class _Digester:
+    """The digest of a stream of batches."""
 
-    def __init__(self, batches: Iterable[Any]) -> None:
-        self._batches = batches
-        self.digest = 0
+    digest = 0
 
-    def __iter__(self) -> Iterator[Any]:
-        for batch in self._batches:
-            self.digest += rows_digest(batch.column("key"), batch.column("value"))
-            yield batch
+    def add(self, batch: Any) -> Any:
+        """Add a batch to the digest, and return the batch."""
+        self.digest = (self.digest + rows_digest(batch.column("key"), batch.column("value"))) % (1 << 64)
+        return batch
