@@ -34,6 +34,17 @@ def number_column(values: Any) -> Any:
     return pa.Array.from_buffers(_TYPES[values.dtype], len(values), [None, pa.py_buffer(values)])
 
 
+def copy_cells(source: Any, target: Any) -> Any:
+    """Copy a byte matrix into another of the same shape, and return that. Each row of both must be contiguous.
+
+    numpy copies rows with gaps between them twice as fast if each is a single element.
+    """
+    if source.size:
+        row = np.dtype((np.void, source.shape[1]))
+        target.view(row)[:] = source.view(row)
+    return target
+
+
 def text_column(values: Sequence[str | None]) -> Any:
     """Convert strings to a string column.
 

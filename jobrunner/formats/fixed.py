@@ -17,7 +17,7 @@ from jobrunner.formats.inputs import (
     SeekingFormat,
     changed,
 )
-from jobrunner.formats.lazy import np, pa
+from jobrunner.formats.lazy import arrow, np, pa
 from jobrunner.formats.outputs import (
     BadOutput,
     ChunkedWriter,
@@ -118,7 +118,9 @@ def _fixed(cells: Any) -> pa.Array:
     rows, width = cells.shape
     if width == 0:
         return pa.array([b""] * rows, pa.binary())
-    return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(np.ascontiguousarray(cells))])
+    if not cells.flags.c_contiguous:
+        cells = arrow.copy_cells(cells, np.empty(cells.shape, np.uint8))
+    return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(cells)])
 
 
 class RecordsWriter(ChunkedWriter):
@@ -153,7 +155,8 @@ class RecordsWriter(ChunkedWriter):
         for start in range(0, len(keys), self._rows_max):
             some = slice(start, start + self._rows_max)
             cells = self._cells[: len(keys[some])]
-            cells[:, :width], cells[:, width:] = keys[some], values[some]
+            arrow.copy_cells(keys[some], cells[:, :width])
+            arrow.copy_cells(values[some], cells[:, width:])
             self._file.write(cells.data.cast("B"))
         return True
 

@@ -11,6 +11,7 @@ emitted it, pickled, and is empty if the key can be decoded instead. The type of
 This module also decodes rows to plain columns, and builds and splits composite keys.
 """
 
+import contextlib
 import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
@@ -41,6 +42,7 @@ PICKLED = pa.large_binary()
 ENCODED = pa.binary()
 _ENCODED_LENGTH_MAX = 1 << 26  # Total length of the strings in one new ENCODED column, whose offsets have 32 bits.
 _FLAT_ITEMS_MAX = 64  # A larger mutable container is pickled immediately, so that its size is known.
+_concat_batches = getattr(pa, "concat_batches", None)  # New in pyarrow 19.
 
 
 def make_rows(keys: Any, values: Any, originals: Any = None) -> Any:
@@ -243,6 +245,9 @@ def concat_rows(batches: Sequence[Any]) -> Any:
     """Concatenate one or more batches into a pa.RecordBatch. Values are pickled if their types differ."""
     if len(batches) == 1:
         return batches[0]
+    if _concat_batches is not None:  # A merge joins many small slices, so the cost of each matters.
+        with contextlib.suppress(pa.ArrowInvalid):  # The schemas differ.
+            return make_rows(*_concat_batches(list(batches)).columns)
     return concat_keys(list(map(keys_of, batches))).with_values(concat_values([rows.column(1) for rows in batches]))
 
 

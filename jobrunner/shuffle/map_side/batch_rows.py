@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import NoPythonValue, cast_bytes, numbers_of, python_values
+from jobrunner.arrow import NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
 from jobrunner.functions.keys import encode_ints, fixed_width
 from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum, TopK
 from jobrunner.functions.user_function import BadPair
@@ -205,8 +205,11 @@ def _with_tag(raw: Any, tag: bytes) -> Any:
 
 def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
     cells = np.empty((sum(map(len, parts)), parts[0].shape[1] + 1), np.uint8)
-    cells[:, 0] = tag[0]
-    np.concatenate(parts, out=cells[:, 1:])
+    end = 0
+    for part in parts:
+        start, end = end, end + len(part)
+        copy_cells(part, cells[start:end, 1:])
+        cells[start:end, 0] = tag[0]  # These rows are still in the CPU cache.
     return fixed_width(cells)
 
 
