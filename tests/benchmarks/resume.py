@@ -26,6 +26,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from jobrunner import Client, system
+from jobrunner.spec.settings import ResumeSection
 from jobrunner.testing.local import LocalCluster
 from tests.benchmarks.wordcount_python import gen
 
@@ -106,10 +107,11 @@ def compare(name: str, rounds: int, measure: Callable[[bool], tuple[Times, str]]
 
 
 def cold(home: Path, *words: str) -> Callable[[bool], tuple[Times, str]]:
-    return lambda keeps: (
-        run(home, *words, *([] if keeps else ["--set", "resume.bytes_max=0"])),
-        checksum(home / "out"),
-    )
+    def measure(keeps: bool) -> tuple[Times, str]:
+        bytes_max = ResumeSection().bytes_max if keeps else 0  # Both sides pay for the validation of --set.
+        return run(home, *words, "--set", f"resume.bytes_max={bytes_max}"), checksum(home / "out")
+
+    return measure
 
 
 def warm(home: Path, cluster: LocalCluster) -> Callable[[bool], tuple[Times, str]]:
