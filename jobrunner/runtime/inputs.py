@@ -13,7 +13,6 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import TaskError
-from jobrunner.files import make_directories
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.formats.limit import RecordBudget
@@ -155,7 +154,6 @@ def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task, *, fir
     runs of broadcast edges go to `task.broadcasts` instead. Over a shuffle edge, task N reads partition
     `first_partition + N`. Raise LostOutput, Denied or OSError.
     """
-    make_directories(Path(run.scratch), levels=2)  # <job>/<slot>
     edges = run.start.inputs
     if len(edges) > 1:
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))

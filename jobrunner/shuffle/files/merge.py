@@ -129,13 +129,14 @@ def _take_safe(heads: list[_Head]) -> list[Any]:
 def merge_all(
     runs: Sequence[Run], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
 ) -> Iterator[Any]:
-    """Merge any number of runs, writing intermediate passes to `scratch`.
+    """Merge any number of runs, writing intermediate passes to `scratch`, which is created on demand.
 
     The fan-in is at most merge_runs_max, and lower if batches are large: one batch of each run must fit in
     `merge_bytes`. With `fold`, rows with equal keys are folded, so the resulting keys are distinct.
     """
     level = 0
     while len(groups := list(_groups(runs, limits))) > 1:
+        make_directories(scratch, levels=2)  # <job>/<slot>
         merged: list[Run] = []
         for number, group in enumerate(groups):
             path = scratch / f"merge-{level}-{number}.run"
@@ -170,7 +171,7 @@ def _write_run(path: Path, group: Sequence[Run], limits: ShufflePlan, fold: Buil
 
 
 def _remove_pass(scratch: Path, level: int) -> None:
-    for path in scratch.glob(f"merge-{level}-*.run"):
+    for path in scratch.glob(f"merge-{level}-*.run") if level >= 0 else ():
         path.unlink()
 
 

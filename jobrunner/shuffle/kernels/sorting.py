@@ -52,7 +52,7 @@ def sort_order(column: Any) -> Indices:
         return np.arange(len(column))
     if len(column) <= _FEW_ROWS:
         return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
-    if len(column) >= _MANY_ROWS and has_repeated_keys(column):
+    if has_repeated_keys(column):
         return sort_groups(column)[0]
     keys = _key_words(column)
     offset = keys.common_prefix_bytes()
@@ -164,7 +164,9 @@ def _find_ties(differs: Any) -> _Ties:
 
 
 def has_repeated_keys(column: Any) -> bool:
-    """Estimate from a sample whether more than a quarter of the keys are duplicates."""
+    """Estimate from a sample whether more than a quarter of the keys are duplicates. False for few keys."""
+    if len(column) < _MANY_ROWS:
+        return False
     size = min(max(len(column) // 64, _SAMPLE_ROWS_MIN), _SAMPLE_ROWS_MAX)
     sample = column.take(number_column(np.arange(0, len(column), -(-len(column) // size))))
     return len(sample.unique()) * 4 < len(sample) * 3

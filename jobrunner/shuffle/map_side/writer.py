@@ -235,7 +235,7 @@ class MapOutputWriter:
 
     def _spill(self) -> None:
         """Spill the held rows to the scratch directory, as one sorted run per reducer."""
-        make_directories(self._scratch, levels=2)  # <job>/<slot>
+        make_directories(self._scratch, levels=3)  # <job>/<slot>, or a directory in it.
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
             held, self._held, self._held_bytes = join_rows(self._held), [], 0

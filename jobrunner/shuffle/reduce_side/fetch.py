@@ -22,7 +22,7 @@ import pyarrow as pa
 
 from jobrunner.checksum import crc32
 from jobrunner.errors import CorruptData, Denied, JobrunnerError, StorageFailed
-from jobrunner.files import open_named
+from jobrunner.files import make_directories, open_named
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.worker import LossKind, MapOutputs
 from jobrunner.rpc.tls import Certificates, client_context
@@ -317,6 +317,7 @@ class _Source:
                 self._fetch.progress()
             return BytesRun(data, self._address, peak), checksum
         buffer = memoryview(bytearray(min(length, CHUNK_BYTES)))
+        _on_disk(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
         file = _on_disk(open_named, self._spill, "a")
         try:
             offset = file.tell()

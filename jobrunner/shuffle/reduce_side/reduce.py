@@ -27,7 +27,7 @@ def reduce_partition(
 ) -> Iterator[Any]:
     """Yield the output pairs of one reducer.
 
-    `runs` must be in map order. `scratch` is an existing directory for multi-pass merges. With a built-in reducer, the
+    `runs` must be in map order. `scratch` is a directory for multi-pass merges. With a built-in reducer, the
     runs must contain its partial results, so the maps must have used it as their combiner.
 
     Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key.

@@ -105,7 +105,6 @@ def test_large_rows_reduce_merge_fan_in(
         merged.append(len(runs))
         return merge_batches(runs)
 
-    (tmp_path / "scratch").mkdir()
     runs = [run_of(tmp_path, number, [("k", value), (f"k{number}", value)]) for number in range(11)]
     monkeypatch.setattr(shuffle_merge, "merge_batches", counted)
     rows = [row for batch in merge_all(runs, PLAN, tmp_path / "scratch") for row in batch.column("key").to_pylist()]

@@ -93,7 +93,7 @@ def at(outputs: MapOutputs, address: str) -> MapOutputs:
 def fetch(outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN) -> FetchedRuns:
     return fetch_runs(
         outputs, reducer, own_directory="d0", blocks_root=directory / "blocks-0", job=JOB, stage=STAGE,
-        cluster_token="secret", plan=plan, scratch=directory,
+        cluster_token="secret", plan=plan, scratch=directory / "job" / "slot",
     )  # fmt: skip
 
 
@@ -176,7 +176,8 @@ def test_truncated_response_is_retried(outputs: MapOutputs, tmp_path: Path) -> N
 
 def test_full_local_disk_is_not_blamed_on_remote_worker(outputs: MapOutputs, tmp_path: Path) -> None:
     """Otherwise maps would be rerun on healthy workers, and the full disk would go unreported."""
-    (tmp_path / "fetch-1.run").symlink_to("/dev/full")
+    (tmp_path / "job" / "slot").mkdir(parents=True)
+    (tmp_path / "job" / "slot" / "fetch-1.run").symlink_to("/dev/full")
     plan = msgspec.structs.replace(PLAN, fetch_bytes_max=0)
     with (
         served(blocks_handler(tmp_path / "blocks-1")) as address,
