@@ -146,6 +146,7 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
             patch("jobrunner.shuffle.map_side.buffer._OBJECT_BYTES", 8),
             patch("jobrunner.shuffle.map_side.buffer._GROUP_BYTES", 32),
             patch("jobrunner.functions.keys._FEW_KEYS", 2),
+            patch("jobrunner.shuffle.kernels.sorting._MANY_ROWS", 2),
             patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
         ):
             test(*args, **kwargs)
