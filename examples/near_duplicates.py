@@ -33,8 +33,8 @@ def all_but_first(band: bytes, members: Iterator[Row]) -> Iterator[Row]:
 documents = jr.read_json("examples/data/documents.jsonl")
 duplicates = documents.flat_map(bands).groupby("band").map_groups(all_but_first, sort_by="id").distinct()
 kept = (
-    documents.join(duplicates, on="id", how="left")
-    .filter(lambda row: not row.get("is_duplicate"))
+    documents.join(duplicates, on="id", how="left", right_fields=["is_duplicate"])
+    .filter(lambda row: not row["is_duplicate"])
     .map(lambda row: {name: value for name, value in row.items() if name != "is_duplicate"})
 )
 job = kept.to_job("jsonl")

@@ -11,7 +11,7 @@ this module too, so it must stay cheap to import.
 import inspect
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from os import PathLike
 from typing import Annotated, Any, Literal, Required, TypedDict, TypeVar, cast, get_args, get_origin, get_type_hints
@@ -163,6 +163,7 @@ _URLS = Kind(parse_urls, tuple[str, ...], "URL")
 _PARAMS = Kind(_parse_params, dict[str, str], "K=V")
 _NAME = Kind(_parse_name, str, "NAME")
 _JOB_ID = Kind(_parse_job_id, str, "UUID")
+_OF_JOB = Kind(lambda name, value: value)
 
 
 # --- declarations -----------------------------------------------------------------------------------------------------
@@ -280,7 +281,22 @@ class RunOptions(SubmitOptions, LaunchOptions):
     """The options for running a job to completion."""
 
 
-class WriteOptions(JobOptions, LaunchOptions):
+class TaskOptions(TypedDict, total=False):
+    """What the tasks of a dataset need. These are arguments of `Job`, which validates them."""
+
+    files: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Files to ship, which tasks open by name.", ())]
+    archives: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Archives to ship and unpack.", ())]
+    requirements: Annotated[
+        str | PathLike[str] | Sequence[str], Option(_OF_JOB, "A requirements file, or a list of its lines.", ())
+    ]
+    cpus: Annotated[float | None, Option(_OF_JOB, "CPUs per task.", shown_default="one slot's share")]
+    memory: Annotated[
+        int | str | None, Option(_OF_JOB, 'Memory per task, such as "4GiB".', shown_default="one slot's share")
+    ]
+    gpus: Annotated[int | None, Option(_OF_JOB, "GPUs per task.")]
+
+
+class WriteOptions(JobOptions, LaunchOptions, TaskOptions):
     """The options for writing a dataset, which has its own input."""
 
 

@@ -15,7 +15,15 @@ from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, output_format
 from jobrunner.formats.text import Text
-from jobrunner.functions.decorators import has_slot_setup, is_async, is_batch, takes_blocks, takes_split, user_functions
+from jobrunner.functions.decorators import (
+    has_slot_setup,
+    is_async,
+    is_batch,
+    is_fused,
+    takes_blocks,
+    takes_split,
+    user_functions,
+)
 from jobrunner.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.functions.total_order import TotalOrder
@@ -245,11 +253,21 @@ class JobDefinition:
         for number, step in enumerate(self.chain[1:], 2):
             _check_later_step(step, number, reads_files=number - 1 in roots)
         maps = [source.map for source in self.sources] + [step.map for step in self.chain[1:]]
+        if any(map(is_fused, maps)):
+            self._check_dataset()
         self._check_limits()
         if self.on_error != "fail" and any(is_batch(function) or takes_split(function) for function in maps):
             reason = "because a map function takes many records at once"
             raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail', {reason}")
         self._check_outputs()
+
+    def _check_dataset(self) -> None:
+        for name in ("concurrency", "rate_limit"):
+            if getattr(self, name) is not None:
+                raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
+        if self.on_error != "fail":
+            fix = "catch the error in a flat_map() function; for unreadable records, set input.bad_records"
+            raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail' for a dataset; {fix}")
 
     def _check_outputs(self) -> None:
         last, reason = self.chain[-1].reduce, output_format(self.output_format).rows_required()

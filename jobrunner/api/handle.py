@@ -287,12 +287,17 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
         raise
     for line in reuse_report(status):
         logger.warning("resume: %s", line)
-    for warning in unread_warnings(status.counters):
+    for warning in job_warnings(status):
         logger.warning("%s", warning)
+    return result
+
+
+def job_warnings(status: JobStatus) -> Iterator[str]:
+    """Yield the warnings about a successful job's parameters, and those of its tasks."""
+    yield from unread_warnings(status.counters)
     for name in status.counters:
         if name.startswith(WARNING_PREFIX):
-            logger.warning("on a worker: %s", name.removeprefix(WARNING_PREFIX))
-    return result
+            yield f"on a worker: {name.removeprefix(WARNING_PREFIX)}"
 
 
 def add_resume_note(error: BaseException, command: str = "") -> None:
@@ -353,6 +358,8 @@ def failure_notes(status: JobStatus) -> list[str]:
     if error is None:
         return []
     notes = [f"the record was {error.record}"] if error.record else []
+    if error.message.startswith("bdb.BdbQuit"):
+        notes.append("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
     stages = (stage for stage in status.stages if stage.label and f"/{stage.name}/" in (error.task or ""))
     return notes + [f"stage {stage.name} runs {stage.label}" for stage in stages if not error.traceback]
 

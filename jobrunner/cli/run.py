@@ -367,7 +367,14 @@ def _conclude(
 
     `end` is the outcome on a job cluster; `where` identifies a long-running cluster.
     """
-    from jobrunner.api.handle import add_resume_note, failure_notes, ran_user_code, result_of, reuse_report
+    from jobrunner.api.handle import (
+        add_resume_note,
+        failure_notes,
+        job_warnings,
+        ran_user_code,
+        result_of,
+        reuse_report,
+    )
     from jobrunner.cli.display import print_result, reading_hint
     from jobrunner.cli.present import end_line, position_note, to_json
     from jobrunner.cli.stdio import print_outcome
@@ -376,7 +383,6 @@ def _conclude(
     from jobrunner.protocol.client import limit_note_of
     from jobrunner.protocol.views import job_view
     from jobrunner.spec.file_counts import closing_lines
-    from jobrunner.spec.params import unread_warnings
 
     kept = end.kept if end else None
     for line in reuse_report(status):
@@ -398,7 +404,7 @@ def _conclude(
         if kept:
             error.add_note(f"the logs of masters and workers are kept in {kept}")
         raise
-    for line in (*closing_lines(status.counters, output_stays=not prints), *unread_warnings(status.counters)):
+    for line in (*closing_lines(status.counters, output_stays=not prints), *job_warnings(status)):
         print(f"jobrunner: {line}", file=sys.stderr)
     for name, count in sorted(status.counters.items()) if shows_counters else ():
         if not is_built_in(name):

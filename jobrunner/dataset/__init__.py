@@ -9,6 +9,7 @@
     compiler   nodes to stages                 joins       shuffle and broadcast joins
     estimates  sizes and fields of sources
     results    running, explain(), previews
+    loop_variables  the check for functions that are defined in a loop
 
 This package has no engine of its own: scheduling, the shuffle, recovery and the commit are those of any job.
 

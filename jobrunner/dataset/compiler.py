@@ -14,18 +14,21 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from jobrunner.api.definition import Input
 from jobrunner.api.graph import GraphBuilder
 from jobrunner.api.job import Job
 from jobrunner.dataset.estimates import expected_fields, is_small
 from jobrunner.dataset.grouping import Project
-from jobrunner.dataset.joins import BroadcastJoin, Join, JoinSide, JoinSpec
+from jobrunner.dataset.joins import BroadcastJoin, Filtered, Join, JoinSide, JoinSpec
+from jobrunner.dataset.keys import Key
+from jobrunner.dataset.loop_variables import check_loop_variables
 from jobrunner.dataset.operators import (
     Apply,
     BatchesToOutput,
     ByPosition,
+    Filter,
     Fused,
     Head,
     Load,
@@ -38,7 +41,7 @@ from jobrunner.dataset.plan import Call, Concat, Joined, Limit, Narrow, Node, Re
 from jobrunner.formats.columnar import ColumnFormat
 from jobrunner.formats.items import Items
 from jobrunner.formats.registry import input_format
-from jobrunner.functions.decorators import Stream
+from jobrunner.functions.decorators import Stream, user_functions
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.protocol.client import EDGES_MAX
 
@@ -61,7 +64,20 @@ class _Branch(msgspec.Struct, frozen=True):
         earlier = self.operators
         if isinstance(operator, Project) and earlier and isinstance(earlier[-1], BroadcastJoin):
             earlier = (*earlier[:-1], replace(earlier[-1], wanted=operator.fields_read))
+        if isinstance(operator, Apply) and not operator.takes_batches:
+            earlier = tuple(
+                replace(one, spec=replace(one.spec, copies=True)) if isinstance(one, Join | BroadcastJoin) else one
+                for one in earlier
+            )
         return replace(self, operators=(*earlier, operator), calls=calls)
+
+    def with_filters_joined(self) -> "_Branch":
+        """Return the branch with the filters at its end in one `Filtered`."""
+        at = len(self.operators)
+        while at and isinstance(self.operators[at - 1], Filter):
+            at -= 1
+        filters = self.operators[at:]
+        return replace(self, operators=(*self.operators[:at], Filtered(filters))) if filters else self
 
     @property
     def has_one_task(self) -> bool:
@@ -89,7 +105,9 @@ def compile_job(
     for branch in branches:
         last = BatchesToOutput() if isinstance(sink, ToOutput) and branch.is_in_arrow else sink
         compiler.graph.write(compiler.close(branch.then(last)), format=format)
-    return compiler.graph.build(**options)
+    job = compiler.graph.build(**options)
+    check_loop_variables(one for step in job.steps for part in (step.map, step.reduce) for one in user_functions(part))
+    return job
 
 
 class _Compiler:
@@ -103,6 +121,7 @@ class _Compiler:
                 self._ordered.update(node.inputs)
         self._branches: dict[Node, list[_Branch]] = {}
         self._stages = 0
+        self._methods = Counter[str]()  # Keys so far, by method.
 
     def branches_of(self, root: Node) -> list[_Branch]:
         for number, node in enumerate(self._nodes):
@@ -124,20 +143,40 @@ class _Compiler:
                 return [branch for branches in inputs for branch in branches]
             case Shuffle():
                 options: dict[str, Any] = {"combine": node.combine, "sort_values": node.sort_values}
-                parents = self._close_all(self.few(inputs[0]), node.before, node.call)
+                parents = self._close_all(self.few(inputs[0]), self._numbered(node.before), node.call)
                 is_sorted = node.is_sorted or node in self._ordered
                 return [_reducing(parents, is_sorted=is_sorted, **options).then(node.after, node.call)]
             case Limit():
-                return [self._limit(node, inputs[0])]
+                return [self._limit(replace(node, before=self._numbered(node.before)), inputs[0])]
         assert isinstance(node, Joined), node
-        spec, (left, right, *_) = node.spec, node.inputs
-        if spec.how != "inner":
+        spec, (left, right, *_) = self._numbered(node.spec), node.inputs
+        if spec.how != "inner" and spec.right_fields is None:
             spec = replace(spec, right_fields=expected_fields(right))
-        if spec.how == "outer":
-            return self._join(node, replace(spec, left_fields=expected_fields(left)), *inputs)
-        if node.broadcast or (node.broadcast is None and spec.suffix is None and is_small(right)):
+            inputs[1] = self._side(inputs[1], spec.right_fields)
+        if spec.how == "outer" and spec.left_fields is None:
+            spec = replace(spec, left_fields=expected_fields(left))
+            inputs[0] = self._side(inputs[0], spec.left_fields)
+        is_wanted = node.broadcast or (node.broadcast is None and spec.suffix is None and is_small(right))
+        if is_wanted and spec.how != "outer":
             return self._broadcast_join(node, spec, *inputs)
         return self._join(node, spec, *inputs)
+
+    def _numbered(self, holder: Any) -> Any:
+        """Return an operator or a JoinSpec whose keys say which call of their method they belong to: "join #2".
+
+        Tasks raise and refute suspicions by their message, so those of different calls must differ.
+        """
+        for name, key in asdict(holder).items() if holder is not None else ():
+            if isinstance(key, Key):
+                self._methods[key.method] += 1
+                if (count := self._methods[key.method]) > 1:
+                    method, comma, side = key.method.partition(",")
+                    holder = replace(holder, **{name: replace(key, method=f"{method} #{count}{comma}{side}")})
+        return holder
+
+    def _side(self, branches: list[_Branch], fields: tuple[Any, ...] | None) -> list[_Branch]:
+        """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""
+        return branches if fields else [branch.with_filters_joined() for branch in self.few(branches)]
 
     def _limit(self, node: Limit, branches: list[_Branch]) -> _Branch:
         if node.before is None and len(branches) == 1 and branches[0].has_one_task:

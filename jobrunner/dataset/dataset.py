@@ -23,6 +23,7 @@ from jobrunner.dataset.grouping import (
 )
 from jobrunner.dataset.joins import JoinSpec, Summarize
 from jobrunner.dataset.keys import Key, parse_key, short_name
+from jobrunner.dataset.loop_variables import note_variables
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Ungroup
 from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Shuffle, called
 from jobrunner.errors import SpecError
@@ -80,10 +81,15 @@ class Dataset(Generic[T]):
 
     # --- fused into one task -----------------------------------------------------------------------------------------
 
+    # A function and a class have separate overloads, because mypy cannot infer a lambda against a union.
+    @overload
+    def map(
+        self, fn: Callable[[T], Awaitable[U]], *, concurrency: int | None = None, rate_limit: float | None = None
+    ) -> "Dataset[U]": ...
     @overload
     def map(
         self,
-        fn: Callable[[T], Awaitable[U]] | Callable[[], Callable[[T], Awaitable[U]]],
+        fn: Callable[[], Callable[[T], Awaitable[U]]],
         *,
         concurrency: int | None = None,
         rate_limit: float | None = None,
@@ -125,12 +131,20 @@ class Dataset(Generic[T]):
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
         return self._apply(FlatMap, fn, concurrency, rate_limit)
 
+    @overload
+    def filter(
+        self, fn: Callable[[T], object], *, concurrency: int | None = None, rate_limit: float | None = None
+    ) -> "Dataset[T]": ...
+    @overload
     def filter(
         self,
-        fn: Callable[[T], object] | Callable[[], Callable[[T], object]],
+        fn: Callable[[], Callable[[T], object]],
         *,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+    ) -> "Dataset[T]": ...
+    def filter(
+        self, fn: Callable[..., Any], *, concurrency: int | None = None, rate_limit: float | None = None
     ) -> "Dataset[T]":
         """Keep the records for which `fn(record)` is true."""
         return self._apply(Filter, fn, concurrency, rate_limit)
@@ -177,12 +191,14 @@ class Dataset(Generic[T]):
         *,
         broadcast: bool | None = None,
         suffix: str | None = None,
+        left_fields: Sequence[str] | None = None,
+        right_fields: Sequence[str] | None = None,
     ) -> "Dataset[Any]":
         """Combine each record with every record of `other` that has an equal key.
 
         Two rows become one dict with the fields of both, in which a key field of the same name appears once. Other
         records become the tuple (left, right). Keys match as in a dict, and one that is or contains None matches
-        nothing. The job fails if the keys are text on one side and numbers or dates on the other.
+        nothing. The job fails if the keys have types that cannot match, such as text and numbers.
 
         on:        The key of this dataset, and of `other` unless `right_on` is given.
         right_on:  The key of `other`.
@@ -191,6 +207,8 @@ class Dataset(Generic[T]):
         broadcast: True gives each task all of `other`, which must fit in its memory, so that this dataset needs no
                    shuffle. By default, that happens if `other` is known to be small. An outer join always shuffles.
         suffix:    Appended to the field names of `other` that this dataset has too. Without it, they fail the job.
+        left_fields, right_fields: The fields of a side if it turns out to have no records at all. They are needed only
+                   for a side that your own function computes; without them, the job then warns.
         """
         _check_dataset("join", other)
         left, right = (parse_key("join", key) for key in (on, on if right_on is None else right_on))
@@ -211,7 +229,8 @@ class Dataset(Generic[T]):
         inputs = [self._node, other._node]
         if broadcast and suffix and how != "outer":
             inputs.append(Narrow(call, (self._node,), Summarize()))
-        return Dataset(Joined(call, tuple(inputs), JoinSpec(left, right, how, suffix), broadcast))
+        fields = _field_names("left_fields", left_fields), _field_names("right_fields", right_fields)
+        return Dataset(Joined(call, tuple(inputs), JoinSpec(left, right, how, suffix, *fields), broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None) -> "Dataset[T]":
         """Keep the first record for each key, or by default one of each set of equal records."""
@@ -381,6 +400,8 @@ class GroupedDataset(Generic[T]):
     def map_groups(
         self, fn: Callable[[], Callable[[Any, Iterator[T]], Iterable[U] | None]], sort_by: KeyOf[T] | None = None
     ) -> Dataset[U]: ...
+    @overload
+    def map_groups(self, fn: Callable[[Any, Iterator[T]], U], sort_by: KeyOf[T] | None = None) -> Dataset[U]: ...
     def map_groups(self, fn: Callable[..., Any], sort_by: KeyOf[T] | None = None) -> Dataset[Any]:
         """Replace each group by the records that `fn(key, records)` yields or returns. It may return a single row.
 
@@ -398,8 +419,17 @@ def _whole_record(method: str) -> Key:
     return Key(method, (None,))
 
 
+def _field_names(option: str, names: object) -> tuple[str, ...] | None:
+    if names is None:
+        return None
+    if isinstance(names, list | tuple) and all(isinstance(name, str) for name in names):
+        return tuple(names)
+    raise SpecError(f"join: found {option}={names!r:.200}, allowed: a list of field names, or None")
+
+
 def _check_function(kind: type[Apply], fn: Any) -> None:
     method = kind.method
+    note_variables(fn)
     if not callable(fn) or isinstance(fn, BuiltinReducer):
         raise SpecError(f"{method}: found {fn!r:.200}, allowed: a function, or a class or object with __call__")
     if takes_split(fn) or (is_batch(fn) and kind is not MapBatches):

@@ -15,7 +15,7 @@ from jobrunner.api.pipes import pipe_name
 from jobrunner.dataset.grouping import ByOrder, ByValue, FinishAggregation
 from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Filter
-from jobrunner.dataset.plan import Concat, Limit, Narrow, Node, Read, Shuffle
+from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
 from jobrunner.errors import JobrunnerError
 from jobrunner.formats.csv import Csv
 from jobrunner.formats.inputs import FileInputFormat
@@ -47,15 +47,13 @@ def local_files(source: Input) -> Sequence[InputFile]:
     return ()
 
 
-def _selected_from(node: Node) -> Node:
-    """Return the node of whose records this one has a selection, in any order."""
-    while (
+def _is_selection(node: Node) -> bool:
+    """Return whether a node has some of the records of its input, in any order."""
+    return (
         isinstance(node, Limit)
         or (isinstance(node, Narrow) and isinstance(node.operator, Filter))
         or (isinstance(node, Shuffle) and isinstance(node.before, ByValue | ByOrder))
-    ):
-        node = node.inputs[0]
-    return node
+    )
 
 
 def is_small(node: Node) -> bool:
@@ -63,7 +61,8 @@ def is_small(node: Node) -> bool:
 
     Only uncompressed lines have a size that bounds that of their records, and only if no function can enlarge them.
     """
-    node = _selected_from(node)
+    while _is_selection(node):
+        node = node.inputs[0]
     files = local_files(node.source) if isinstance(node, Read) and isinstance(node.source.format, LineFormat) else ()
     size = sum(file.bytes for file in files)
     if not files or size > BROADCAST_BYTES_MAX or any(file.bytes < 0 or compression_of(file.url) for file in files):
@@ -75,11 +74,25 @@ def is_small(node: Node) -> bool:
     return size * max(head.count(b"\n"), head.count(b"\r")) <= BROADCAST_RECORDS_MAX * len(head)
 
 
-def expected_fields(node: Node) -> tuple[Any, ...]:
-    """Return the field names that a join assumes if the node turns out to have no records. They may be unknown."""
-    node = _selected_from(node)
+def expected_fields(root: Node) -> tuple[Any, ...] | None:
+    """Return the field names that a join assumes if the node turns out to have no records, or None if unknown."""
+    fields: dict[Node, tuple[Any, ...]] = {}
+    for node in topological(root):
+        fields[node] = tuple(dict.fromkeys(_fields_of(node, [fields[source] for source in node.inputs])))
+    return fields[root] or None
+
+
+def _fields_of(node: Node, inputs: list[tuple[Any, ...]]) -> Sequence[Any]:
+    """Return the field names of a node, given those of its inputs. They are empty if unknown."""
+    if _is_selection(node):
+        return inputs[0]
     if isinstance(node, Concat):
-        return expected_fields(node.inputs[-1])
+        return (*inputs[0], *inputs[1]) if all(inputs) else ()
+    if isinstance(node, Joined):
+        spec = node.spec
+        left, right = spec.left_fields or inputs[0], spec.right_fields or inputs[1]
+        added = (f"{name}{spec.suffix or ''}" if name in left else name for name in right if name not in spec.shared)
+        return (*left, *added) if left and right else ()
     if isinstance(node, Shuffle) and isinstance(node.after, FinishAggregation):
         return *node.after.key_names, *node.after.aggregation.names
     if not isinstance(node, Read):
@@ -89,7 +102,7 @@ def expected_fields(node: Node) -> tuple[Any, ...]:
         return tuple(as_row(format.items[0]) or ()) if format.items else ()
     for file in (file for file in local_files(node.source) if file.bytes > 0 and not compression_of(file.url)):
         with suppress(OSError, ValueError, LookupError, csv.Error):  # Arrow's errors are ValueErrors.
-            return tuple(dict.fromkeys(_first_fields(format, file)))
+            return _first_fields(format, file)
     return ()
 
 

@@ -6,13 +6,15 @@
 In a shuffle join, the right records of a key arrive first. They are buffered, on disk if they are many, and the left
 records stream past them. So memory is bounded even if both sides are large for one key.
 
-Unmatched rows need the other side's field names, and the check for text keys against numbers needs both sides' types.
+Unmatched rows need the other side's field names, and the check for keys that cannot match needs both sides' types.
 Each map task therefore sends a summary to every reduce task, under the key None, which no record has in this shuffle.
+A side without records has the fields that the plan expects, or else those of the records that its last filters dropped.
 """
 
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
-from datetime import date
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import date, datetime
 from functools import cached_property
 from itertools import chain, islice
 from numbers import Number
@@ -24,7 +26,9 @@ import msgspec
 from jobrunner.dataset.keys import Key, KeyReader, as_row
 from jobrunner.dataset.operators import Operator
 from jobrunner.errors import Fatal
-from jobrunner.functions.context import refute, suspect, task
+from jobrunner.formats.lazy import object_reuse
+from jobrunner.functions.context import Counter, refute, suspect, task
+from jobrunner.protocol.values import WARNING_PREFIX
 
 How = Literal["inner", "left", "outer"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
@@ -32,9 +36,10 @@ Match = tuple[Any, dict[Any, Any] | None]  # A right record, and the fields that
 
 _NULL_KEY = (None,)  # The shuffle key of records that join nothing.
 _PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # A dict finds these exactly if the shuffle would.
-_TEXT, _NOT_TEXT = "text", ("a number", "a date")
-_FIELDS_MAX = 10_000
-_CHUNK_MATCHES = 32
+_KINDS: dict[type, str] = {str: "text", bytes: "bytes", Number: "a number", datetime: "a datetime", date: "a date"}
+_OTHER = "other"
+_FIELDS_MAX, _DROPPED_FIELDS_MAX = 10_000, 500
+_CHUNK_BYTES = 64 << 10  # Pickles that are loaded at once.
 _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
 
 
@@ -43,8 +48,14 @@ class JoinSpec(msgspec.Struct, frozen=True):
     right: Key
     how: How
     suffix: str | None
-    left_fields: tuple[Any, ...] = ()  # These two apply if a side has no records to take its fields from.
-    right_fields: tuple[Any, ...] = ()
+    left_fields: tuple[Any, ...] | None = None  # These two apply if a side has no records to take its fields from.
+    right_fields: tuple[Any, ...] | None = None
+    copies: bool = False  # A user's function receives the results and may modify them, so they must share no values.
+
+    @property
+    def name(self) -> str:
+        """The join's name in messages."""
+        return self.left.method.partition(",")[0]
 
     @property
     def shared(self) -> tuple[str | None, ...]:
@@ -77,7 +88,7 @@ class Summary(msgspec.Struct):
         """Return a form whose pickle is the same in every attempt."""
         return tuple(self.fields), sorted(self.kinds), self.has_other_records
 
-    def add_packed(self, packed: tuple[Any, ...]) -> None:
+    def add_packed(self, packed: Sequence[Any]) -> None:
         self.add_fields(packed[0])
         self.kinds.update(packed[1])
         self.has_other_records |= packed[2]
@@ -85,6 +96,44 @@ class Summary(msgspec.Struct):
     @property
     def has_only_other_records(self) -> bool:
         return self.has_other_records and not self.fields
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.fields or self.has_other_records)
+
+
+class _Dropped(list[Any]):
+    """The packed summary of a task's records, in their place, if its filters have dropped them all."""
+
+
+class Filtered(Operator, frozen=True):
+    """The filters at the end of a side whose fields the plan does not know."""
+
+    filters: tuple[Operator, ...]
+
+    @property
+    def functions(self) -> tuple[Any, ...]:
+        return tuple(function for one in self.filters for function in one.functions)
+
+    def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
+        summary, first = Summary(), list[Any]()
+
+        def until_one_is_kept(records: Iterator[Any]) -> Iterator[Any]:
+            for record in records:
+                if record is not None and len(summary.fields) < _DROPPED_FIELDS_MAX:  # None often means "unparsable".
+                    summary.add_record(record)
+                yield record
+                if first:
+                    return
+
+        def result(kept: Iterator[Any]) -> Iterator[Iterable[Any]]:
+            first.extend(islice(kept, 1))
+            yield chain(first, kept) if first else [_Dropped(summary.packed())]
+
+        items = chain(until_one_is_kept(items), items)
+        for one in self.filters:
+            items = one.start(items, closings)
+        return chain.from_iterable(result(items))
 
 
 class _KeyTypes:
@@ -100,50 +149,57 @@ class _KeyTypes:
         if types not in self._are_null:
             elements = list(enumerate(types)) if isinstance(types, tuple) else [(-1, types)]
             self._are_null[types] = any(kind is NoneType for _, kind in elements)
-            self._on_kinds({(index, _kind_of(kind)) for index, kind in elements if kind is not NoneType})
+            self._on_kinds({(at, name) for at, kind in elements if kind is not NoneType for name in _kinds_of(kind)})
         return self._are_null[types]
 
 
-def _kind_of(kind: type) -> str:
-    if issubclass(kind, str):
-        return _TEXT
-    if issubclass(kind, date) or kind.__name__ == "datetime64":
-        return "a date"
-    return "a number" if issubclass(kind, Number) else "other"
+def _kinds_of(kind: type) -> list[str]:
+    """Return the names of the values that a value of this type can equal."""
+    if kind.__name__ == "datetime64":
+        return [_KINDS[date], _KINDS[datetime]]
+    return [next((name for base, name in _KINDS.items() if issubclass(kind, base)), _OTHER)]
 
 
 def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[tuple[str, bool]]:
-    """Yield the message for each part of the key that can have the wrong type, and whether the left keys disprove it.
+    """Yield the message for each way in which no keys might be equal, and whether these left keys disprove it.
 
-    A part is skipped if the left keys neither prove nor disprove it.
+    The messages do not depend on the left keys, of which each task of a broadcast join sees only some.
     """
+    left_are_tuples, right_are_tuples = ({index >= 0 for index, _ in side} for side in (left, right))
+    if left and len(right_are_tuples) == 1:
+        found = "on the right but not on the left" if True in right_are_tuples else "on the left but not on the right"
+        message = f"{spec.name}: the key is a tuple {found}, so nothing would match; a list of fields gives a tuple"
+        yield message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
         lefts, rights = ({kind for at, kind in side if at == index} for side in (left, right))
-        if rights == {_TEXT}:
-            wrong, found, text_key = set(_NOT_TEXT), "a number or date on the left and text on the right", spec.right
-        elif rights <= set(_NOT_TEXT):
-            wrong, found, text_key = {_TEXT}, f"text on the left and {max(rights)} on the right", spec.left
-        else:
+        if not lefts or _OTHER in rights:
             continue
-        field = text_key.fields[index] if -1 <= index < len(text_key.fields) and text_key.fields else "FIELD"
+        fields = (spec.right if _KINDS[str] in rights else spec.left).fields
+        field = fields[index] if fields and index < len(fields) else "FIELD"
         name = "the key" if field == "FIELD" else f"the key {field!r}"
-        fix = f'read a CSV column as numbers with types={{"{field}": "int64"}}, or convert one side with map()'
-        if lefts & (wrong | rights):
-            yield f"join: {name} is {found}, so nothing would match; {fix}", bool(lefts & rights)
+        found = f"{name} is {' or '.join(sorted(rights))} on the right but not on the left, so nothing would match"
+        fix = f'convert one side with map(), or read a CSV column as numbers with types={{"{field}": "int64"}}'
+        yield f"{spec.name}: {found}; {fix}", bool(lefts & {*rights, _OTHER})
 
 
 class _Merger:
     """The records that a join emits. Raises Fatal if field names clash."""
 
-    def __init__(self, spec: JoinSpec, left: Summary, right: Summary) -> None:
-        self._shared, self._left, self._right = spec.shared, left, right
-        for side, expected in ((left, spec.left_fields), (right, spec.right_fields)):
-            if not (side.fields or side.has_other_records):
-                side.add_fields(expected)
+    def __init__(self, spec: JoinSpec, left: Summary, right: Summary, dropped: dict[str, Summary]) -> None:
+        """`dropped` summarizes what the filters of the "left" and the "right" side have dropped."""
+        self._name, self._shared, self._left, self._right = spec.name, spec.shared, left, right
+        self._copies = spec.copies
+        self._is_right_empty, self._unknown = right.is_empty, set[str]()
+        has_both_sides = not (left.is_empty or right.is_empty)
+        for name, side, expected in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
+            if side.is_empty:
+                side.add_packed(dropped[name].packed() if expected is None else (expected, (), False))
+                if side.is_empty and expected is None:
+                    self._unknown.add(name)
         clashes = [name for name in right.fields if name in left.fields and name not in self._shared]
-        if clashes and spec.suffix is None:
-            raise _clash(clashes)
-        self._renames = {name: f"{name}{spec.suffix}" for name in clashes}
+        if clashes and spec.suffix is None and has_both_sides:
+            raise self._clash(clashes)
+        self._renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
         if taken := [name for name in self._renames.values() if name in left.fields or name in right.fields]:
             raise Fatal(f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another")
         self._right_nulls = self.added_fields(right.fields)
@@ -161,34 +217,60 @@ class _Merger:
         return right, None if row is None else self.added_fields(row)
 
     def matched(self, left: Any, matches: Iterable[Match]) -> Iterator[Any]:
-        row = as_row(left)
+        row, copy = as_row(left), object_reuse.copy_if_mutable
+        copies_right = self._copies
+        copies_left = copies_right and not (isinstance(matches, list) and len(matches) == 1)
         for right, added in matches:
-            yield (left, right) if row is None or added is None else self.merged(row, added)
+            if row is None or added is None:
+                yield copy(left) if copies_left else left, copy(right) if copies_right else right
+            else:
+                own_row = _with_own_values(row) if copies_left else row
+                yield self.merged(own_row, _with_own_values(added) if copies_right else added)
 
     def only_left(self, left: Any) -> Any:
         row = as_row(left)
         if row is None or self._right.has_only_other_records:
             return left, None
+        if "right" in self._unknown:
+            self._warn_of_unknown_fields("right")
+        if self._is_right_empty:  # Assumed fields must neither fail the job nor replace a value.
+            return row | self._right_nulls | row
         return self.merged(row, self._right_nulls)
 
     def only_right(self, right: Any) -> Any:
         row = as_row(right)
         if row is None or self._left.has_only_other_records:
             return None, right
+        if "left" in self._unknown:
+            self._warn_of_unknown_fields("left")
         return self._left.fields | self._renamed(row)
+
+    def _warn_of_unknown_fields(self, side: str) -> None:
+        self._unknown.remove(side)
+        found = f"the {side} side has no records, so its fields are unknown and missing from the result"
+        name = f"{WARNING_PREFIX}{self._name}: {found}; list them in {side}_fields="
+        task().counters[name] = Counter(name, 1)
 
     def _renamed(self, row: dict[Any, Any]) -> dict[Any, Any]:
         return {self._renames.get(name, name): value for name, value in row.items()}
 
     def merged(self, row: dict[Any, Any], added: dict[Any, Any]) -> dict[Any, Any]:
         if not self.added_names.isdisjoint(row):
-            raise _clash([name for name in self._right_nulls if name in row])
+            raise self._clash([name for name in self._right_nulls if name in row])
         return row | added
 
+    def _clash(self, names: list[Any]) -> Fatal:
+        fields = f"field{'s' * (len(names) > 1)} {', '.join(map(repr, names)):.500}"
+        fix = 'pass suffix="_right" to rename those of the right side'
+        return Fatal(f"{self._name}: both sides have the {fields}; {fix}")
 
-def _clash(names: list[Any]) -> Fatal:
-    fields = f"field{'s' * (len(names) > 1)} {', '.join(map(repr, names)):.500}"
-    return Fatal(f'join: both sides have the {fields}; pass suffix="_right" to rename those of the right side')
+
+def _is_flat(row: dict[Any, Any]) -> bool:
+    return object_reuse.IMMUTABLE.issuperset(map(type, row.values()))
+
+
+def _with_own_values(row: dict[Any, Any]) -> dict[Any, Any]:
+    return row if _is_flat(row) else {name: object_reuse.copy_if_mutable(value) for name, value in row.items()}
 
 
 # --- shuffle join ----------------------------------------------------------------------------------------------------
@@ -212,7 +294,11 @@ class JoinSide(Operator, frozen=True):
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
         summary, is_left = Summary(), self.is_left
         is_null, known = _KeyTypes(summary.kinds.update).is_null, summary.fields.keys()
-        for key, record in self.key.pairs(items):
+        first = list(islice(items, 1))
+        if first and type(first[0]) is _Dropped:
+            yield None, (is_left, first[0])
+            return
+        for key, record in self.key.pairs(chain(first, items)):
             if type(record) is not dict or not record.keys() <= known:
                 summary.add_record(record)
             if not is_null(key):
@@ -228,77 +314,90 @@ class Join(Operator, frozen=True):
     has_headers = True
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        right, left = sides = Summary(), Summary()
+        left, right, dropped = Summary(), Summary(), defaultdict[str, Summary](Summary)
         key, headers = next(items)
         assert key is None, key
         for is_left, packed in headers:
-            sides[is_left].add_packed(packed)
+            if type(packed) is _Dropped:
+                dropped["left" if is_left else "right"].add_packed(packed)
+            else:
+                (left if is_left else right).add_packed(packed)
         for message, is_disproved in _type_errors(self.spec, left.kinds, right.kinds):
             if not is_disproved:
                 raise Fatal(message)
-        merger = _Merger(self.spec, left, right)
+        merger, matches = _Merger(self.spec, left, right, dropped), _Spool()
         for key, values in items:
             if type(key) is tuple and len(key) == 1 and key[0] is None:
                 yield from (merger.only_right(*one) if type(one) is _Right else merger.only_left(one) for one in values)
             else:
-                yield from self._join_group(merger, values)
+                yield from self._join_group(merger, values, matches)
 
-    def _join_group(self, merger: _Merger, values: Iterable[Any]) -> Iterator[Any]:
-        matches, earlier, has_left = list[Match](), None, False
+    def _join_group(self, merger: _Merger, values: Iterable[Any], matches: "_Spool") -> Iterator[Any]:
+        held, has_left = matches.held, False
         for record in values:
             if type(record) is _Right:
-                if len(matches) == _CHUNK_MATCHES:
-                    earlier = earlier or _Spool()
-                    earlier.add(matches)
-                    matches = []
-                matches.append(merger.match_of(*record))
-            elif matches:
+                matches.add(merger.match_of(*record))
+            elif held:
                 has_left = True
-                yield from merger.matched(record, chain(earlier, matches) if earlier else matches)
+                yield from merger.matched(record, matches if matches.has_file else held)
             elif self.spec.how != "inner":
                 yield merger.only_left(record)
         if self.spec.how == "outer" and not has_left:
-            yield from (merger.only_right(right) for right, _ in chain(earlier or (), matches))
-        if earlier:
-            earlier.close()
+            yield from (merger.only_right(right) for right, _ in matches)
+        matches.clear()
 
 
 class _Spool:
-    """A list that can be iterated repeatedly, and whose end is in a temporary file if it is large."""
+    """A list that can be iterated repeatedly. Its start is `held`, and the rest is in a temporary file."""
 
     def __init__(self) -> None:
         from jobrunner.functions.pickling import RowPickler
 
+        self.held: list[Any] = []
+        self.has_file = False
         self._dump = RowPickler().dump
-        self._held: list[Any] = []
         self._bytes = 0
+        self._unwritten = bytearray()
         self._file: IO[bytes] | None = None
 
-    def add(self, items: list[Any]) -> None:
-        data = self._dump(items)
+    def add(self, item: Any) -> None:
+        data = self._dump(item) if self.held else b""  # Most keys have one record, whose size does not matter.
         self._bytes += len(data)
         if self._bytes <= _HELD_BYTES_MAX:
-            self._held += items
+            self.held.append(item)
             return
-        self._file = self._file or tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see close()
-        self._file.write(len(data).to_bytes(8, "little") + data)
+        self.has_file = True
+        self._unwritten += data
+        if len(self._unwritten) >= _CHUNK_BYTES:
+            self._write()
 
     def __iter__(self) -> Iterator[Any]:
         return chain.from_iterable(self._chunks())
 
+    def clear(self) -> None:
+        self.held.clear()
+        self._bytes = 0
+        if self.has_file:
+            self._write().close()
+            self.has_file, self._file = False, None
+
+    def _write(self) -> IO[bytes]:
+        self._file = self._file or tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see clear()
+        if self._unwritten:
+            self._file.writelines((len(self._unwritten).to_bytes(8, "little"), self._unwritten))
+            self._unwritten.clear()
+        return self._file
+
     def _chunks(self) -> Iterator[list[Any]]:
         from jobrunner.functions.pickling import load_rows
 
-        yield self._held
-        if self._file is not None:
-            self._file.seek(0)
-            while size := self._file.read(8):
-                yield from load_rows(self._file.read(int.from_bytes(size, "little")))
+        yield self.held
+        if self.has_file:
+            file = self._write()
+            file.seek(0)
+            while size := file.read(8):
+                yield load_rows(file.read(int.from_bytes(size, "little")))
                 task().progress()
-
-    def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
 
 
 # --- broadcast join --------------------------------------------------------------------------------------------------
@@ -358,8 +457,9 @@ class BroadcastJoin(Operator, frozen=True):
 class _Table:
     """The right side of a broadcast join.
 
-    `rows` has the added fields of the right rows by key, and is empty unless all right records are rows. If a key of
-    one of the `settled_types` is not in `rows`, it has no match, and says nothing new about the left side's types.
+    `rows` is a shortcut, with the added fields of the right rows by key. It is empty unless all right records are rows,
+    and no values need copying. If a key of one of the `settled_types` is not in `rows`, it has no match, and says
+    nothing new about the left side's types.
     """
 
     def __init__(self, join: BroadcastJoin) -> None:
@@ -368,14 +468,19 @@ class _Table:
             left.add_packed(packed)
         self._left_types = _KeyTypes(self._check_types)
         self.settled_types: set[type] = set()
-        records = list(_broadcast(join.edges))
+        records, dropped = [], defaultdict[str, Summary](Summary)
+        for record in _broadcast(join.edges):
+            if type(record) is _Dropped:
+                dropped["right"].add_packed(record)
+            else:
+                records.append(record)
         keys = self._keys_of(records)
         if {dict}.issuperset(map(type, records)):
             self._right.add_fields(chain.from_iterable(records))
         else:
             for record in records:
                 self._right.add_record(record)
-        self.merger = _Merger(join.spec, left, self._right)
+        self.merger = _Merger(join.spec, left, self._right, dropped)
         self._keys, self._records = keys, records
         self.rows: dict[Any, list[dict[Any, Any]]] = {}
 
@@ -387,6 +492,8 @@ class _Table:
         if wanted and left_example and all(name in left_example or name in added for name in wanted):
             self.rows = self._narrow_rows([name for name in wanted if name in added])
         self.rows = self.rows or self._by_key(self._added_fields)
+        if self._join.spec.copies and not all(len(rows) == 1 and _is_flat(rows[0]) for rows in self.rows.values()):
+            self.rows = {}
 
     def _narrow_rows(self, names: list[str]) -> dict[Any, list[dict[Any, Any]]]:
         """Return a table in which equal rows are one object, so that it fits the CPU's cache. Empty if unsuitable."""
@@ -404,13 +511,13 @@ class _Table:
 
     def join(self, key: Any, left: Any) -> Iterable[Any]:
         """Return the results for any left record."""
-        if type(key) in _PLAIN_KEYS and not self._right.has_other_records:
+        if type(key) in _PLAIN_KEYS and (self.rows or not self._records):
             self.settled_types.add(type(key))
         key = None if self._left_types.is_null(key) else _lookup_key(key)
         row = as_row(left)
         if row is not None and (added := self.rows.get(key)):
             return [self.merger.merged(row, fields) for fields in added]
-        if (row is None or self._right.has_other_records) and (matches := self._matches.get(key)):
+        if (row is None or not self.rows) and (matches := self._matches.get(key)):
             return self.merger.matched(left, matches)
         return [self.merger.only_left(left)] if self._join.spec.how == "left" else ()
 

@@ -16,6 +16,7 @@ from uuid import UUID
 
 import msgspec
 
+from jobrunner.dataset.loop_variables import note_variables
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.functions.context import refute, suspect
 from jobrunner.functions.decorators import is_async
@@ -95,6 +96,7 @@ def parse_key(method: str, key: object) -> Key:
     if isinstance(key, str):
         return Key(method, (key,))
     if callable(key) and not is_async(key):
+        note_variables(key)
         return Key(method, function=key)
     names = tuple(key) if isinstance(key, list | tuple) else ()
     if names and all(isinstance(name, str) for name in names) and len(set(names)) == len(names):

@@ -45,6 +45,10 @@ class Operator(msgspec.Struct, frozen=True):
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
         raise NotImplementedError
 
+    def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
+        """Like `run`. Any calls of setup() and close() are also added to `closings`, as lazy iterators."""
+        return self.run(items)
+
     @property
     def functions(self) -> tuple[Any, ...]:
         """The user's functions that it calls."""
@@ -89,7 +93,7 @@ class Fused(msgspec.Struct, frozen=True):
                 items = _records_in(items)
             elif isinstance(operator, MapBatches):
                 items = operator.batches_of(items, are_batches=are_batches)
-            items = operator.start(items, closings) if isinstance(operator, Apply) else operator.run(items)
+            items = operator.start(items, closings)
             are_batches = operator.gives_batches
         return chain(items, _finish(closings))
 
@@ -140,7 +144,6 @@ class Apply(Operator, frozen=True):
         return (self.function,)
 
     def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
-        """Like `run`. The calls of setup() and close() are also added to `closings`, as lazy iterators."""
         function = with_limits(prepare_callable(self.function), self.limits)
         results = self._apply_async(function, items) if function.is_async else self.apply(function.call, items)
         if function.setup is None and function.close is None:
@@ -343,10 +346,18 @@ class ByPosition(Operator, frozen=True):
 
 
 class ToOutput(Operator, frozen=True):
-    """The records, unchanged."""
+    """The records, unchanged. They must be rows or pairs."""
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        return items
+        return chain(map(_row_or_pair, islice(items, 1)), items)
+
+
+def _row_or_pair(record: Any) -> Any:
+    if _is_line(record) and not object_reuse.is_row(record):
+        found = f"{record!r:.200} of type {type(record).__name__}"
+        fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'
+        raise Fatal(f"write: found {found}, allowed: a dict, a dataclass, a pydantic model or a tuple of two; {fix}")
+    return record
 
 
 class BatchesToOutput(Operator, frozen=True):
@@ -386,10 +397,11 @@ class ToCount(Operator, frozen=True):
 
 
 class ToPickles(Operator, frozen=True):
-    """One line for each record, with its pickle in Base64. A JSON array comes first: the job and its class order."""
+    """One line for each record, with its pickle in Base64. The first starts with the job and its class order."""
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
         from jobrunner.functions.pickling import RowPickler, class_order
 
         header = msgspec.json.encode([task().job, *class_order()])
-        return zip(chain((header,), map(base64.b64encode, map(RowPickler().dump, items))), repeat(""))
+        lines = map(base64.b64encode, map(RowPickler().dump, items))
+        return zip(chain((b"%b %b" % (header, first) for first in islice(lines, 1)), lines), repeat(""))

@@ -19,16 +19,22 @@ from jobrunner.dataset.estimates import local_files
 from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import Node, topological
+from jobrunner.errors import SpecError, TaskError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
 from jobrunner.formats.text import Lines, Text
-from jobrunner.run_options import CollectOptions, WriteOptions, check_names
+from jobrunner.protocol.client import NO_ACCESS_ERROR
+from jobrunner.run_options import CollectOptions, TaskOptions, WriteOptions, check_names, declared, select_options
 from jobrunner.spec.stage_counters import stage_totals
 
 if TYPE_CHECKING:
     from jobrunner.api.handle import JobResult
 
 PREVIEW_ROWS, PREVIEW_INPUT_RECORDS = 10, 1_000
+_UNSHARED = (
+    "output: collect(), take() and count() pass their result through a temporary directory, which the workers' hosts "
+    'cannot see; name a new directory on storage that they share with this machine, as in output="s3://bucket/tmp/1"'
+)
 
 _unpickling = threading.Lock()  # The classes that rows refer to are registered for the whole process.
 
@@ -58,7 +64,8 @@ class Runs:
 
     def write(self, url: "str | os.PathLike[str]", format: OutputFormat | str, options: WriteOptions) -> "JobResult":
         check_names(WriteOptions, options)
-        return self._run(writing_job(self._node, format, parts=options.get("reducers")), {**options, "output": url})
+        job = writing_job(self._node, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
+        return self._run(job, {**options, "output": url})
 
     def count(self, options: CollectOptions) -> int:
         return sum(map(int, self._lines(self._node, ToCount(), options, is_ordered=False)[-1]))
@@ -73,15 +80,21 @@ class Runs:
         from jobrunner.cluster.run_directory import temporary_output
 
         check_names(CollectOptions, options)
-        job = compile_job(node, sink, "lines", is_ordered=is_ordered)
+        job = compile_job(node, sink, "lines", is_ordered=is_ordered, **select_options(TaskOptions, options))
         with nullcontext(options["output"]) if options.get("output") else temporary_output() as url:
-            result = self._run(job, {**options, "output": url})
+            try:
+                result = self._run(job, {**options, "output": url})
+            except TaskError as error:
+                is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(url) in error.message
+                if is_unshared and not options.get("output"):
+                    raise SpecError(_UNSHARED) from None
+                raise
             return job, result.id, list(result.results())
 
     def _run(self, job: Job, options: dict[str, Any]) -> "JobResult":
         if options.get("reducers") and not any(stage.is_reduce for stage in job.stages):
             del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
-        result = job.run(**options)
+        result = job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
         self._last = job, result
         return result
 
@@ -98,13 +111,15 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
     from jobrunner.functions.pickling import load_rows, order_classes, register_classes
     from jobrunner.planner.code_bundle import MAIN_ALIAS
 
-    headers = [json.loads(line) for line in lines if line.startswith("[")]
+    if not lines:
+        return []
+    headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
     _, order, memo_size = max(headers, key=lambda header: (header[0] == job_id, header[0]))
     with _unpickling:
         register_classes(snapshot_of(job).classes)
         order_classes(tuple(order), memo_size)
         sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
-        return load_rows(b"".join(base64.b64decode(line) for line in lines if not line.startswith("[")))
+        return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
 
 
 def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:

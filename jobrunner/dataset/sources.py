@@ -58,7 +58,8 @@ def read_files(urls: Urls) -> Dataset[File]:
 
 def from_items(items: Iterable[T]) -> Dataset[T]:
     """Return the given values, which must be picklable. They are stored with the job when it is submitted."""
-    return Dataset(Read(called("from_items"), (), Input.from_items(items)))
+    own = items.copy() if isinstance(items, list) else items  # The caller may refill the list before the job runs.
+    return Dataset(Read(called("from_items"), (), Input.from_items(own)))
 
 
 def _format(method: str, kind: Any, options: dict[str, Any]) -> Any:

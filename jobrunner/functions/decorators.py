@@ -68,6 +68,11 @@ def stream_of(function: Any) -> Stream:
     return getattr(function, _STREAM_MARK, "records")
 
 
+def is_fused(function: Any) -> bool:
+    """Return whether a stage's function is a chain of a dataset's operators."""
+    return hasattr(function, "__jobrunner_functions__")
+
+
 def user_functions(function: Any) -> tuple[Any, ...]:
     """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
     return getattr(function, "__jobrunner_functions__", (function,))

@@ -203,7 +203,8 @@ class MapRunner:
 
     def counters(self) -> dict[str, int]:
         """Return the attempt's nonzero counters."""
-        ours = {**self._input.counters(self._records), "map.output_records": self._meter.count + self._written}
+        records = self._records - self._cursor.unread  # A limit stops in the middle of a step.
+        ours = {**self._input.counters(records), "map.output_records": self._meter.count + self._written}
         return {**self.task.counted(), **{name: count for name, count in ours.items() if count}, **self.bad.counters}
 
     def all_counters(self) -> dict[str, int]:
@@ -350,8 +351,8 @@ class MapRunner:
                     started = clock()
                     step = records[end : end + size]
                     end += len(step)
-                    yield self._cursor.step(step, end)
                     self._records += len(step)
+                    yield self._cursor.step(step, end)
                     self.task.progress()
                     size = next_step(size, clock() - started)
                 self._cursor.leave()

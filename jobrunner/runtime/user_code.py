@@ -130,6 +130,11 @@ class RecordCursor:
         self._end, self._step, self._records = end, iter(records), records
         return self._step
 
+    @property
+    def unread(self) -> int:
+        """The number of records that are left in the current step."""
+        return length_hint(self._step)
+
     def mark(self) -> "RecordCursor":
         """Return a cursor that stays at the current record when this one advances."""
         if self.pinned is not None:

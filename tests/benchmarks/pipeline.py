@@ -124,11 +124,12 @@ def run_spark(data: Path, output: Path) -> None:
 
 
 def run_dask(data: Path, output: Path) -> None:
-    import dask
     import dask.bag
 
-    countries = dask.delayed(read_countries)(data / "customers.csv")
-    pairs = dask.bag.read_text(str(data / "orders" / "*")).map(json.loads).map_partitions(keyed, countries)
+    # As a delayed argument, the dict would keep Dask from fusing the steps, and every order would be pickled.
+    countries = read_countries(data / "customers.csv")
+    orders = dask.bag.read_text(str(data / "orders" / "*")).map(json.loads)
+    pairs = orders.map_partitions(lambda some: keyed(some, countries))
     totals = pairs.foldby(0, lambda total, pair: add(total, pair[1]), (0, 0), add, (0, 0))
     write_rows(totals.compute(num_workers=_CPUS), output)
 

@@ -240,12 +240,11 @@ class Pipelines:
             if name not in shared
         }
         broadcast = chance.random() < 0.5
-        dataset = left.dataset.join(right.dataset, on, right_on, how, broadcast=broadcast, suffix=suffix)
+        fields: Any = {"left_fields": list(left.types), "right_fields": list(right.types)}
+        if self._size(left) and self._size(right):  # Only the fields of an empty side may be unknown.
+            fields = {}
+        dataset = left.dataset.join(right.dataset, on, right_on, how, broadcast=broadcast, suffix=suffix, **fields)
         types = left.types | {new: right.types[name] for name, new in added.items()}
-        if not (self._size(left) and self._size(right)):  # The fields of an empty side may be unknown.
-            if suffix:
-                return left
-            dataset = dataset.map(lambda row: {name: row.get(name) for name in types})
         select = [f"coalesce(l.{one}, r.{one}) {one}" if one in shared else f"l.{one} {one}" for one in left.types]
         select += [f"r.{name} {new}" for name, new in added.items()]
         condition = " AND ".join(f"l.{one} = r.{other}" for one, other in zip(on, right_on, strict=True))

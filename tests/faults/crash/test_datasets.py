@@ -4,6 +4,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -11,10 +12,12 @@ import jobrunner as jr
 from jobrunner.cli.present import status_text
 from jobrunner.protocol.views import job_view
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import cluster_for
+from tests.support.crash_cluster import SETTINGS, cluster_for
 from tests.support.generated_pipelines import Pipelines
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 4))]
+MEMORY = 300 << 20  # Of the whole worker, so a task cannot be retried with more.
+Side = tuple[int, int]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -81,3 +84,25 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
         corrected = ordered.map(lambda record: (Added(record.number), record))
         assert corrected.collect(cluster=cluster.directory, resume=True) == [(Added(n), Kept(n)) for n in range(4)]
         assert job_view(cluster.client.job(cluster.client.jobs()[0].id).status()).stages[0].reused == 2
+
+
+@pytest.mark.parametrize(
+    ("lefts", "rights"),
+    [
+        ((6_000, 100_000), (1, 1)),
+        ((2, 1), (6_000, 100_000)),
+        pytest.param((40, 10_000_000), (40, 10_000_000), marks=pytest.mark.extended),
+    ],
+    ids=["left", "right", "both"],
+)
+def test_join_key_with_more_data_than_a_task_may_hold(lefts: Side, rights: Side, tmp_path: Path) -> None:
+    """A side is a number of records and the size of each. All have one key."""
+
+    def side(name: str, count: int, size: int) -> jr.Dataset[dict[str, Any]]:
+        return jr.from_items(range(count)).map(lambda n: {"k": 1, name: n, f"{name}_text": "x" * size})
+
+    joined = side("left", *lefts).join(side("right", *rights), "k")
+    products = joined.map(lambda row: (row["left"] + 1) * (row["right"] + 1)).groupby(bool).aggregate(sum=jr.Sum())
+    with cluster_for(tmp_path, SETTINGS | {"worker.memory_bytes": MEMORY}, masters=1, workers=1, slots=1) as cluster:
+        result = products.collect(cluster=cluster.directory, mappers=3)
+    assert result == [{"key": True, "sum": sum(range(lefts[0] + 1)) * sum(range(rights[0] + 1))}]

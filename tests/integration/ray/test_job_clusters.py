@@ -102,6 +102,41 @@ def test_new_cluster_resumes_from_the_checkpoint_of_a_killed_driver(nodes: Nodes
     assert len(list(open_output(home / "out"))) == 1
 
 
+PIPELINE = """
+import sys
+from dataclasses import dataclass
+
+import ray
+
+import jobrunner as jr
+
+
+@dataclass
+class Square:
+    number: int
+    square: int
+
+
+if __name__ == "__main__":
+    ray.init(address=sys.argv[1])
+    settings = {"ray.directory": f"{sys.argv[2]}/nodes/{{node}}", "cluster.start_timeout_ms": 120_000}
+    options = {"ray": True, "masters": 1, "workers": 1, "slots": 1, "settings": settings}
+    squares = jr.from_items(range(4)).map(lambda n: Square(n, n * n)).sort("square", descending=True)
+    assert squares.take(2, **options) == [Square(3, 9), Square(2, 4)]
+    squares.join(jr.from_items([{"number": 2}]), on="number").write_parquet(f"{sys.argv[2]}/out", **options)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_dataset_returns_and_writes_records_on_the_ray_of_its_program(nodes: Nodes, home: Path) -> None:
+    (home / "work/pipeline.py").write_text(PIPELINE)
+    words = [sys.executable, "pipeline.py", nodes.address, str(home)]
+    subprocess.run(words, cwd=home / "work", check=True, timeout=2 * COMMAND_S)
+    assert list(open_output(home / "out")) == [{"number": 2, "square": 4}]
+    assert (home / "nodes").is_dir(), "only a cluster on Ray uses this directory"
+
+
 class SmallRay:
     """A Ray with two CPUs and a job server, which needs packages that the other tests should not have to import."""
 

@@ -3,13 +3,14 @@
 import shutil
 import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from jobrunner import Job, Sum
+from jobrunner import Job, SpecError, Sum, from_items
 from jobrunner.api.submission import make_request, prepare, send
 from jobrunner.spec.load import resolve_settings
 from jobrunner.storage import mounts
@@ -29,15 +30,22 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(disk: Path) -> Iterator[LocalCluster]:
-    hosts = ["hostname d0", f"hostname d1 && mount -t tmpfs none {disk}"]
-    if not shutil.which("unshare") or subprocess.run([*UNSHARE, hosts[1]], check=False).returncode:
+    with cluster_on(["hostname d0", f"hostname d1 && mount -t tmpfs none {disk}"]) as cluster:
+        yield cluster
+
+
+@contextmanager
+def cluster_on(hosts: list[str]) -> Iterator[LocalCluster]:
+    """Run one worker on each host, which is a shell command that starts with `hostname NAME`."""
+    if not shutil.which("unshare") or subprocess.run([*UNSHARE, hosts[-1]], check=False).returncode:
         pytest.skip("namespaces are not available")
-    with LocalCluster(masters=1, workers=2, slots=2) as cluster, ExitStack() as stack:
+    with LocalCluster(masters=1, workers=len(hosts), slots=2) as cluster, ExitStack() as stack:
         for worker, host in zip(cluster.workers, hosts, strict=True):
             cluster.kill_worker(worker.id)
             process = stack.enter_context(subprocess.Popen([*UNSHARE, f'{host} && exec "$@"', "sh", *worker.argv]))
             stack.callback(process.kill)
-        wait_until(lambda: {one.host for one in cluster.status().workers} == {"d0", "d1"}, what="both hosts")
+        names = {host.split()[1] for host in hosts}
+        wait_until(lambda: {one.host for one in cluster.status().workers} == names, what="all hosts")
         yield cluster
 
 
@@ -73,3 +81,14 @@ def test_maps_run_on_datanodes_of_their_blocks(cluster: LocalCluster, tmp_path: 
             file.write(TEXT)
         wanted = {f"block {number} on d{1 - number % 2}" for number in range(4)}
         assert run(cluster, f"{url}/in", tmp_path / "out") == (wanted, 4)
+
+
+def test_collect_asks_for_an_output_if_no_worker_sees_the_temporary_directory(
+    disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers = from_items([1, 2])
+    with cluster_on([f"hostname d1 && mount -t tmpfs none {disk}"]) as cluster, monkeypatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(disk))
+        with pytest.raises(SpecError, match=r"collect\(\), take\(\) and count\(\) .* output="):
+            numbers.collect(cluster=cluster.directory)
+        assert numbers.collect(cluster=cluster.directory, output=tmp_path / "shared") == [1, 2]

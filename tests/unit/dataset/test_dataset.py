@@ -3,13 +3,11 @@
 import asyncio
 import json
 import math
-import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
 from functools import reduce
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +21,6 @@ from jobrunner.api.map_tasks import fills_slots
 from jobrunner.api.resume import JobCodeFingerprints
 from jobrunner.api.shipping.pickling import pack_job, snapshot_of, step_codes
 from jobrunner.dataset import grouping, joins
-from jobrunner.dataset.keys import parse_key
 from jobrunner.planner.code_bundle import pickle_code
 from jobrunner.runtime.loading.process_reuse import may_leave_state
 from jobrunner.storage.blobs import Spools
@@ -82,6 +79,12 @@ def test_narrow_steps_are_fused_and_combined_before_the_shuffle(tmp_path: Path) 
     assert totals.count(inline=True) == 2
     assert "read 100 rows, 290 bytes; wrote 2 rows" in totals.explain()
     assert collect(totals) == [{"key": 1, "total": 1225, "count": 25}, {"key": 3, "total": 1275, "count": 25}]
+
+
+def test_explain_counts_the_records_that_take_reads_and_returns() -> None:
+    numbers = jr.from_items(range(100))
+    assert numbers.take(5, inline=True, mappers=1) == [0, 1, 2, 3, 4]
+    assert "read 5 rows" in numbers.explain() and numbers.explain().count("wrote 5 rows") == 2
 
 
 def test_dataset_used_twice_is_computed_once(tmp_path: Path) -> None:
@@ -272,6 +275,71 @@ def test_unmatched_row_has_fields_of_an_empty_side(broadcast: bool, tmp_path: Pa
 
 
 @both_joins
+def test_unmatched_row_has_fields_of_a_computed_side_without_records(broadcast: bool) -> None:
+    customers = jr.from_items(["ann", "", "bob"]).map(lambda name: {"customer": name, "land": "x"} if name else None)
+    nobody, known = customers.filter(bool).filter(lambda row: False), jr.from_items([{"customer": "eve", "land": "y"}])
+    joined_sides = known.join(jr.from_items([{"customer": "bob"}]), "customer")
+    for side, fields in ((nobody, None), (joined_sides, None), (nobody.map(dict), ["land"])):
+        joined = jr.from_items(ORDERS[:1]).join(side, "customer", how="left", broadcast=broadcast, right_fields=fields)
+        assert collect(joined, mappers=4) == [{"customer": "ann", "cents": 5, "land": None}]
+    assert collect(nobody.join(jr.from_items(ORDERS[:1]), "customer", how="outer")) == [ORDERS[0] | {"land": None}]
+
+
+@both_joins
+def test_dropped_records_neither_add_fields_to_a_side_with_records_nor_clash(broadcast: bool) -> None:
+    side = jr.from_items([{"customer": "ann", "cents": 0}, {"customer": "bob", "land": "x"}]).map(dict)
+
+    def joined(keeps: Any) -> list[Any]:
+        orders = jr.from_items(ORDERS[:1])
+        return collect(orders.join(side.filter(keeps), "customer", how="left", broadcast=broadcast), mappers=4)
+
+    assert joined(lambda row: "land" in row) == joined(lambda row: False) == [ORDERS[0] | {"land": None}]
+
+
+@both_joins
+def test_join_warns_of_unknown_fields(broadcast: bool, caplog: pytest.LogCaptureFixture) -> None:
+    nothing = jr.from_items([1]).flat_map(lambda number: [])
+    for fields in ([], None):
+        joined = jr.from_items(ORDERS).join(nothing, "customer", how="left", broadcast=broadcast, right_fields=fields)
+        assert len(collect(joined)) == len(ORDERS)
+        assert ("list them in right_fields=" in caplog.text) == (fields is None)
+
+
+@both_joins
+def test_one_join_does_not_hide_the_mistake_of_another(broadcast: bool) -> None:
+    good = jr.from_items(ORDERS).join(jr.from_items([{"customer": "ann", "a": "1"}]), "customer", broadcast=broadcast)
+    misspelled = good.join(jr.from_items([{"Customer": "ann"}]), "customer", broadcast=broadcast)
+    assert "join #2, right side: no record has the field 'customer'" in failure(misspelled)
+    texts = jr.from_items(ORDERS).join(jr.from_items(["ann"]), lambda row: row["customer"], str, broadcast=broadcast)
+    assert "join #2: the key is text on the right" in failure(
+        texts.join(jr.from_items(["2"]), len, str, broadcast=broadcast)
+    )
+
+
+@both_joins
+@pytest.mark.parametrize(("left", "right"), [(("a",), "a"), ("a", b"a"), (date(2026, 1, 2), datetime(2026, 1, 2))])
+def test_keys_that_cannot_match_are_an_error(broadcast: bool, left: Any, right: Any) -> None:
+    joined = jr.from_items([{"k": left}]).join(jr.from_items([{"k": right}]), "k", broadcast=broadcast)
+    assert "nothing would match" in failure(joined)
+
+
+@both_joins
+@pytest.mark.parametrize("rights", [1, 2])
+def test_function_may_modify_the_values_of_joined_records(broadcast: bool, rights: int) -> None:
+    def grow(record: Any) -> list[int]:
+        left, right = record if isinstance(record, tuple) else (record["l"], record["r"])
+        left.append(0)
+        right.append(0)
+        return [len(left), len(right)]
+
+    rows = jr.from_items([{"k": 1, "l": [0]} for _ in range(3)]), [{"k": 1, "r": [0]} for _ in range(rights)], "k"
+    lists = jr.from_items([[0] for _ in range(3)]), [[0] for _ in range(rights)], len
+    for left, right, key in (rows, lists):
+        joined = left.join(jr.from_items(right), key, broadcast=broadcast)
+        assert collect(joined.map(grow), mappers=1) == [[2, 2]] * 3 * rights
+
+
+@both_joins
 @pytest.mark.parametrize("key", [7, date(2026, 1, 2)])
 def test_text_key_against_number_or_date_names_types(broadcast: bool, key: Any, tmp_path: Path) -> None:
     texts, others = jr.read_csv(write(tmp_path / "a.csv", f"id,a\n{key},x\n")), jr.from_items([{"id": key, "a": "x"}])
@@ -297,27 +365,12 @@ def test_broadcast_join_before_aggregate_drops_only_unused_fields(repeats: int) 
     assert "both sides have the field 'note'" in failure(by("land", [*ORDERS * 5, ORDERS[0] | {"note": 2}]))
 
 
-def test_key_that_is_large_on_both_sides_is_not_held_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joins, "_HELD_BYTES_MAX", 1 << 16)
-    key = parse_key("join", "k")
-
-    def side(name: str, count: int) -> Iterator[Any]:
-        records = ({"k": 1, name: f"{number:9999}"} for number in range(count))
-        return joins.JoinSide(key, name == "left", False).run(records)
-
-    def join_in_a_task(_: object) -> tuple[int, int]:
-        """Pass the pairs as the shuffle would, whose own memory other tests cover."""
-        headers = [value for name in ("right", "left") for at, value in side(name, 1) if at is None]
-        values = (value for at, value in chain(side("right", 1_000), side("left", 3)) if at is not None)
-        rows = joins.Join(joins.JoinSpec(key, key, "inner", None)).run(iter([(None, headers), (1, values)]))
-        tracemalloc.start()
-        try:
-            return sum(1 for _ in rows), tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-
-    ((rows, peak),) = collect(jr.from_items([0]).map(join_in_a_task))
-    assert rows == 3_000 and peak < 4 << 20, "the right side takes 10 MB"
+def test_right_records_of_one_key_move_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """tests/faults/crash/test_datasets.py has skewed joins under a memory limit."""
+    monkeypatch.setattr(joins, "_HELD_BYTES_MAX", 1_000)
+    right = jr.from_items([{"k": k, "r": r} for k in (1, 2) for r in range(150)])
+    rows = collect(jr.from_items([{"k": 1, "l": 0}, {"k": 1, "l": 1}]).join(right, "k", how="outer"))
+    assert [(row["l"], row["r"]) for row in rows] == [(left, r) for left in (0, 1, None) for r in range(150)]
 
 
 # --- errors ----------------------------------------------------------------------------------------------------------
@@ -330,6 +383,12 @@ def test_error_shows_line_argument_and_source_record(tmp_path: Path) -> None:
     assert "the record was {'d': 0}" in text and f"{path} at byte 9" in text
 
 
+@pytest.mark.parametrize("record", ["ab", [1, 2]])
+def test_record_without_fields_cannot_be_a_row(record: Any, tmp_path: Path) -> None:
+    with pytest.raises(jr.TaskError, match="give it a name with map"):
+        jr.from_items([record]).write_json(tmp_path / "out", inline=True)
+
+
 def test_field_is_an_error_only_if_no_record_has_it() -> None:
     text = failure(jr.from_items(ORDERS).groupby("customer").aggregate(total=jr.Sum("cnets")))
     assert "no record has the field 'cnets'" in text and "'customer', 'cents'" in text and "test_dataset.py:" in text
@@ -339,6 +398,33 @@ def test_field_is_an_error_only_if_no_record_has_it() -> None:
     ]
     again = jr.from_items(ORDERS).groupby("cents").aggregate().map(lambda row: {"n": 1}).groupby("cents").aggregate()
     assert "no record has the field 'cents'" in failure(again)
+
+
+def test_function_of_an_earlier_iteration_is_refused_if_its_variable_has_changed() -> None:
+    numbers, late, bound = jr.from_items([1]), [], []
+    for step in (10, 20):
+        late.append(numbers.map(lambda number: number + step))  # noqa: B023
+        bound.append(numbers.map(lambda number, step=step: number + step))
+        assert collect(late[-1]) == [1 + step]
+    assert collect(bound[0].union(bound[1])) == [11, 21]
+    with pytest.raises(jr.SpecError, match=r"test_dataset.py:\d+ .* step was 10, but would run with 20.* step=step"):
+        collect(late[0])
+    step = 30
+    assert collect(late[1]) == [31], "one function may run repeatedly with new values"
+
+
+def test_items_are_those_of_the_call() -> None:
+    numbers = [1]
+    dataset = jr.from_items(numbers)
+    numbers.clear()
+    assert collect(dataset) == [1]
+
+
+def test_run_methods_ship_files(tmp_path: Path) -> None:
+    words = jr.from_items(["word"]).map(lambda name: Path(jr.task().file(name)).read_text())
+    files = [f"{write(tmp_path / 'a', 'hello')}#word"]
+    assert collect(words, files=files, memory="1GiB") == ["hello"]
+    assert list(words.write_text(tmp_path / "out", files=files, inline=True).results()) == ["hello"]
 
 
 def stop(record: Any) -> Any:
@@ -377,6 +463,9 @@ def each(record: Any) -> Iterator[Any]:
         (lambda rows: rows.join(ORDERS, "a"), "from_items"),
         (lambda rows: rows.join(rows, "a", ["a", "b"]), "same number of fields"),
         (lambda rows: rows.join(rows, "a", how="right"), "swap the sides"),
+        (lambda rows: rows.join(rows, "a", right_fields="b"), "a list of field names"),
+        (lambda rows: rows.to_job(rate_limit=5), r"map\(fn, rate_limit="),
+        (lambda rows: rows.to_job(on_error="skip"), "flat_map"),
         (lambda rows: rows.sort("a", descending=[True]), "descending"),
         (lambda rows: rows.limit(-1), "at least 0"),
         (lambda rows: collect(rows.map(lambda row: rows.count())), "a task cannot use a Dataset"),

@@ -1,0 +1,59 @@
+"""The check for functions that are defined in a loop, and use a variable that the loop has changed since.
+
+    for day in days:
+        parts.append(sales.filter(lambda sale: sale["day"] == day))
+
+A dataset is lazy, so every one of these functions would see the last day. A variable that changes is not a mistake in
+itself: k-means runs one dataset repeatedly with new centers. So a function is refused only if its definition has
+been executed again, and the new function has been passed to a dataset too.
+"""
+
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from types import CodeType, FunctionType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from jobrunner.errors import SpecError
+
+_SCALARS = (bool, int, float, str, bytes)
+
+_noted: WeakKeyDictionary[FunctionType, tuple[dict[str, Any], object]] = WeakKeyDictionary()  # Variables, and a token.
+_latest: WeakKeyDictionary[CodeType, object] = WeakKeyDictionary()  # The token of each definition's latest function.
+
+
+def note_variables(function: object) -> None:
+    """Remember the variables of a function as it is passed to a dataset."""
+    if isinstance(function, FunctionType):
+        token = _latest[function.__code__] = object()
+        _noted[function] = _variables(function), token
+
+
+def check_loop_variables(functions: Iterable[object]) -> None:
+    """Raise SpecError if a function would see the value that one of its variables has in a later iteration."""
+    for function in functions:
+        if not isinstance(function, FunctionType) or function not in _noted:
+            continue
+        code, (earlier, token) = function.__code__, _noted[function]
+        for name, value in _variables(function).items() if _latest.get(code, token) is not token else ():
+            old = earlier.get(name, value)
+            if old is not value and not (type(old) is type(value) and type(old) in _SCALARS and old == value):
+                raise SpecError(
+                    f"the function at {os.path.basename(code.co_filename)}:{code.co_firstlineno} was defined in a loop "
+                    f"when {name} was {old!r:.50}, but would run with {value!r:.50}; bind the value with a last "
+                    f"parameter {name}={name}"
+                )
+
+
+def _variables(function: FunctionType) -> dict[str, Any]:
+    """Return the values of the variables that a function shares with the code that defined it."""
+    from jobrunner.runtime.loading.fingerprint import global_names
+
+    code, values = function.__code__, {}
+    if "<locals>" not in code.co_qualname:
+        values = {name: function.__globals__[name] for name in global_names(code) if name in function.__globals__}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has no value yet.
+            values[name] = cell.cell_contents
+    return values
