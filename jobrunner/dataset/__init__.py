@@ -7,7 +7,7 @@
     dataset    Dataset, GroupedDataset         keys        reading keys and fields; the encoding for sort()
     plan       the nodes                       grouping    aggregate, map_groups, distinct and sort
     compiler   nodes to stages                 joins       shuffle and broadcast joins
-    estimates  sizes and fields of sources
+    estimates  sizes and fields of sources     columnar    a faster aggregate, for plain rows
     results    running, explain(), previews
     loop_variables  the check for functions that are defined in a loop
 

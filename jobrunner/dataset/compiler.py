@@ -19,8 +19,9 @@ from msgspec.structs import asdict, replace
 from jobrunner.api.definition import Input
 from jobrunner.api.graph import GraphBuilder
 from jobrunner.api.job import Job
+from jobrunner.dataset.columnar import ColumnarProject
 from jobrunner.dataset.estimates import expected_fields, is_small
-from jobrunner.dataset.grouping import Project
+from jobrunner.dataset.grouping import Aggregation, MapGroups, Project
 from jobrunner.dataset.joins import BroadcastJoin, Filtered, Join, JoinSide, JoinSpec
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.loop_variables import check_loop_variables
@@ -29,9 +30,11 @@ from jobrunner.dataset.operators import (
     BatchesToOutput,
     ByPosition,
     Filter,
+    FlatMap,
     Fused,
     Head,
     Load,
+    Map,
     Operator,
     Store,
     ToOutput,
@@ -42,6 +45,7 @@ from jobrunner.formats.columnar import ColumnFormat
 from jobrunner.formats.items import Items
 from jobrunner.formats.registry import input_format
 from jobrunner.functions.decorators import Stream, user_functions
+from jobrunner.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.protocol.client import EDGES_MAX
 
@@ -78,6 +82,21 @@ class _Branch(msgspec.Struct, frozen=True):
             at -= 1
         filters = self.operators[at:]
         return replace(self, operators=(*self.operators[:at], Filtered(filters))) if filters else self
+
+    def in_columns(self, aggregation: Aggregation) -> "_Branch":
+        """Return a branch that ends with `Project`, with a `ColumnarProject` instead if that is possible."""
+        *earlier, project = self.operators
+        assert isinstance(project, Project), project
+        folds = all(isinstance(one, Count | Sum | Mean | Min | Max) for one in aggregation.reducers)
+        # A function's values may change after it has yielded them.
+        has_own_values = not any(isinstance(one, Map | FlatMap | MapGroups) for one in earlier)
+        if not (project.fields_read and folds and has_own_values):
+            return self
+        join = earlier[-1] if earlier and isinstance(earlier[-1], BroadcastJoin) else None
+        if join and (join.spec.suffix or join.spec.left.is_tuple or not join.spec.left.fields):
+            join = None
+        operators = (*earlier[: -1 if join else None], ColumnarProject(join, project, aggregation))
+        return replace(self, operators=operators)
 
     @property
     def has_one_task(self) -> bool:
@@ -143,7 +162,7 @@ class _Compiler:
                 return [branch for branches in inputs for branch in branches]
             case Shuffle():
                 options: dict[str, Any] = {"combine": node.combine, "sort_values": node.sort_values}
-                parents = self._close_all(self.few(inputs[0]), self._numbered(node.before), node.call)
+                parents = self._close_all(self.few(inputs[0]), self._numbered(node.before), node.call, node.combine)
                 is_sorted = node.is_sorted or node in self._ordered
                 return [_reducing(parents, is_sorted=is_sorted, **options).then(node.after, node.call)]
             case Limit():
@@ -215,8 +234,11 @@ class _Compiler:
         """Return one branch with the records of all, in order. Unless it has one task, it has one for each reducer."""
         return _reducing(self._close_all(branches, ByPosition()), is_sorted=not tasks, tasks=tasks).then(Ungroup())
 
-    def _close_all(self, branches: list[_Branch], last: Operator, call: Call | None = None) -> tuple[str, ...]:
-        return tuple(self.close(branch.then(last.for_branch(at), call)) for at, branch in enumerate(branches))
+    def _close_all(
+        self, branches: list[_Branch], last: Operator, call: Call | None = None, combine: object = None
+    ) -> tuple[str, ...]:
+        ended = (branch.then(last.for_branch(at), call) for at, branch in enumerate(branches))
+        return tuple(self.close(one.in_columns(combine) if isinstance(combine, Aggregation) else one) for one in ended)
 
     def _store(self, branch: _Branch) -> str:
         """Return a stage whose unpartitioned output has the records of the branch."""

@@ -197,11 +197,16 @@ class Aggregation(msgspec.Struct, frozen=True):
         return "aggregate"
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Partials]]:
-        yield key, self.gather(key, list(values))
+        values = list(values)
+        yield key, self._total(key, values) if Partials in map(type, values) else self.gather(key, values)
 
     def gather(self, key: Any, values: list[Any]) -> Partials:
         """Return the partial results for values from `Project`. Raises Fatal."""
         columns = list(map(list, zip(*values, strict=True))) if len(self.inputs) > 1 else [values]
+        return self.gather_columns(key, columns)
+
+    def gather_columns(self, key: Any, columns: list[list[Any]]) -> Partials:
+        """Like `gather`, with a list of values for each input, or one list of None if there are no inputs."""
         present: dict[int, list[Any]] = {}
         partials = Partials()
         for reducer, column in zip(self.reducers, self.columns, strict=True):
@@ -229,7 +234,13 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     def results(self, key: Any, values: Iterable[Any]) -> list[Any]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
-        total = None
+        return [
+            reducer.finish(*partial) if partial else 0 if isinstance(reducer, _DistinctSet) else None
+            for reducer, partial in zip(self.reducers, self._total(key, values), strict=True)
+        ]
+
+    def _total(self, key: Any, values: Iterable[Any]) -> Partials:
+        total: Partials | None = None
         for are_combined, run in groupby(values, Partials.__instancecheck__):
             for partials in run if are_combined else self._gathered(key, run):
                 if total is None:
@@ -237,10 +248,7 @@ class Aggregation(msgspec.Struct, frozen=True):
                 else:
                     self.merge(key, total, partials)
         assert total is not None
-        return [
-            reducer.finish(*partial) if partial else 0 if isinstance(reducer, _DistinctSet) else None
-            for reducer, partial in zip(self.reducers, total, strict=True)
-        ]
+        return total
 
     def _gathered(self, key: Any, values: Iterator[Any]) -> Iterator[Partials]:
         while chunk := list(islice(values, _CHUNK_VALUES)):

@@ -431,8 +431,10 @@ class BroadcastJoin(Operator, frozen=True):
         return *self.spec.left.functions, *self.spec.right.functions
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        table, reader = _Table(self), KeyReader(self.spec.left)
-        first = list(islice(items, 1))
+        return self.probe(JoinTable(self), items)
+
+    def probe(self, table: "JoinTable", items: Iterator[Any]) -> Iterator[Any]:
+        reader, first = KeyReader(self.spec.left), list(islice(items, 1))
         table.index(as_row(first[0]) if first else None)
         read, find, is_confirmed, keeps_unmatched = reader.read, table.rows.get, False, self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
@@ -454,8 +456,8 @@ class BroadcastJoin(Operator, frozen=True):
                 yield table.merger.only_left(record)
 
 
-class _Table:
-    """The right side of a broadcast join.
+class JoinTable:
+    """The right side of a broadcast join: its `records`, and their `keys`, with None for those that join nothing.
 
     `rows` is a shortcut, with the added fields of the right rows by key. It is empty unless all right records are rows,
     and no values need copying. If a key of one of the `settled_types` is not in `rows`, it has no match, and says
@@ -481,7 +483,7 @@ class _Table:
             for record in records:
                 self._right.add_record(record)
         self.merger = _Merger(join.spec, left, self._right, dropped)
-        self._keys, self._records = keys, records
+        self.keys, self.records = keys, records
         self.rows: dict[Any, list[dict[Any, Any]]] = {}
 
     def index(self, left_example: dict[Any, Any] | None) -> None:
@@ -497,7 +499,7 @@ class _Table:
 
     def _narrow_rows(self, names: list[str]) -> dict[Any, list[dict[Any, Any]]]:
         """Return a table in which equal rows are one object, so that it fits the CPU's cache. Empty if unsuitable."""
-        records = self._records
+        records = self.records
         if self._join.spec.suffix is not None or not {dict}.issuperset(map(type, records)):
             return {}
         columns = [[record.get(name) for record in records] for name in names]
@@ -505,13 +507,13 @@ class _Table:
             return {}
         rows = list(zip(*columns, strict=True)) if names else [()] * len(records)
         shared = {row: [dict(zip(names, row, strict=True))] for row in set(rows)}
-        table = dict(zip(self._keys, map(shared.__getitem__, rows), strict=True))
+        table = dict(zip(self.keys, map(shared.__getitem__, rows), strict=True))
         table.pop(None, None)
-        return table if len(table) + self._keys.count(None) == len(records) else {}  # Unless keys repeat.
+        return table if len(table) + self.keys.count(None) == len(records) else {}  # Unless keys repeat.
 
     def join(self, key: Any, left: Any) -> Iterable[Any]:
         """Return the results for any left record."""
-        if type(key) in _PLAIN_KEYS and (self.rows or not self._records):
+        if type(key) in _PLAIN_KEYS and (self.rows or not self.records):
             self.settled_types.add(type(key))
         key = None if self._left_types.is_null(key) else _lookup_key(key)
         row = as_row(left)
@@ -520,6 +522,12 @@ class _Table:
         if (row is None or not self.rows) and (matches := self._matches.get(key)):
             return self.merger.matched(left, matches)
         return [self.merger.only_left(left)] if self._join.spec.how == "left" else ()
+
+    def example_from(self, left: dict[Any, Any]) -> dict[Any, Any]:
+        """Check the key of a left row as `join` does, and return a row with the fields of its results."""
+        for key, _ in self._join.spec.left.pairs(iter([left])):
+            self._left_types.is_null(key)
+        return left | dict.fromkeys(self.merger.added_names)
 
     @cached_property
     def _matches(self) -> dict[Any, list[Match]]:
@@ -530,7 +538,7 @@ class _Table:
 
     def _by_key(self, convert: Callable[[Any], Any]) -> dict[Any, list[Any]]:
         table: dict[Any, list[Any]] = {}
-        for key, value in zip(self._keys, map(convert, self._records), strict=True):
+        for key, value in zip(self.keys, map(convert, self.records), strict=True):
             if key in table:
                 table[key].append(value)
             else:
