@@ -89,7 +89,7 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("lefts", "rights"),
     [
-        ((6_000, 100_000), (1, 1)),
+        pytest.param((6_000, 100_000), (1, 1), marks=pytest.mark.extended),
         ((2, 1), (6_000, 100_000)),
         pytest.param((40, 10_000_000), (40, 10_000_000), marks=pytest.mark.extended),
     ],
