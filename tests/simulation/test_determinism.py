@@ -7,7 +7,7 @@ from pathlib import Path
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 ROOT = Path(__file__).parents[2]
-RUNS = [f"raft:{seed}" for seed in range(FIRST, FIRST + 12)] + [f"control:{seed}" for seed in range(FIRST, FIRST + 4)]
+RUNS = [f"{kind}:{FIRST + n}" for kind, count in (("raft", 12), ("paxos", 8), ("control", 4)) for n in range(count)]
 
 
 def traces(runs: list[str], *, hash_seed: int) -> "subprocess.Popen[str]":

@@ -1,6 +1,6 @@
 """Run digests for detecting nondeterminism: two runs of one seed must have the same digest.
 
-    python -m tests.simulation.traces raft:1 raft:2 control:1
+    python -m tests.simulation.traces raft:1 paxos:2 control:1
 
 This prints one line per run. The digest covers all recorded events and counts, every machine's final state, and the
 next random number, which changes if the number of draws does.
@@ -10,11 +10,15 @@ import logging
 import sys
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from hashlib import sha256
+from random import Random
 
 from jobrunner.master.state.commands import LEVEL
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
+from tests.simulation.consensus.faults import Faults
+from tests.simulation.consensus.variants import RAFT, Variant, draw_paxos
 from tests.simulation.consensus.world import MS, ConsensusWorld
 
 
@@ -26,14 +30,29 @@ def play_raft(seed: int) -> ConsensusWorld:
     return world
 
 
-def play_control(seed: int, *, notices: bool = False, level: int = 0) -> ControlWorld:
+def play_paxos(seed: int) -> ConsensusWorld:
+    """Do the same for Paxos, with majorities or flexible quorums. A preferred leader must lead in the end."""
+    rng = Random(f"faults {seed}")
+    faults = replace(Faults.draw(rng), ballots=rng.choice((0, 0, 5)))
+    world = ConsensusWorld(seed, draw_paxos(seed), faults=faults)
+    world.play(2_000 * MS)
+    world.settle()
+    world.await_preferred_leader()
+    return world
+
+
+def play_control(seed: int, variant: Variant = RAFT, *, notices: bool = False, level: int = 0) -> ControlWorld:
     """Simulate the control plane, then check that every job ends. Every fourth seed uses the oldest log level."""
-    world = ControlWorld(seed, notices=notices)
+    world = ControlWorld(seed, variant, notices=notices)
     world.level = level or (LEVEL if seed % 4 else 1)
     world.play_all()
     world.finish()
     assert not world.stopped, f"healthy masters were ordered to stop: {world.stopped}"
     return world
+
+
+def play_control_on_paxos(seed: int) -> ControlWorld:
+    return play_control(seed, draw_paxos(seed))
 
 
 def play_hosts(seed: int) -> ControlWorld:
@@ -58,7 +77,7 @@ def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range) -> Counter[s
         for seed in seeds:
             marks.update(play(seed).marks)
     except Exception as error:
-        file = f"tests/simulation/{'raft' if play is play_raft else 'cluster'}/test_seeds.py"
+        file = f"tests/simulation/{'consensus' if play in (play_raft, play_paxos) else 'cluster'}/test_seeds.py"
         again = f"JOBRUNNER_SEED={seed} JOBRUNNER_SEEDS=1 pytest {file}"
         raise AssertionError(f"seed {seed}: {type(error).__name__}: {error}\nreproduce with: {again}") from error
     finally:
@@ -75,8 +94,7 @@ def digest(world: ConsensusWorld) -> str:
 
 if __name__ == "__main__":
     logging.disable(logging.ERROR)
+    plays = {"raft": play_raft, "paxos": play_paxos, "control": play_control, "hosts": play_hosts}
     for run in sys.argv[1:]:
         kind, _, seed = run.partition(":")
-        print(
-            run, digest({"raft": play_raft, "control": play_control, "hosts": play_hosts}[kind](int(seed))), flush=True
-        )
+        print(run, digest(plays[kind](int(seed))), flush=True)

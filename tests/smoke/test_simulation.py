@@ -9,13 +9,15 @@ import pytest
 
 from tests.simulation.cluster.team_day import TeamDay
 from tests.simulation.consensus.world import ConsensusWorld
-from tests.simulation.traces import play_control, play_raft, play_seeds
+from tests.simulation.traces import play_control, play_paxos, play_raft, play_seeds
 
 FIRST = 2001  # tests/simulation uses seeds starting at 1.
 
 
 @pytest.mark.timeout(1800)  # CPU-bound: 30 seconds, or many minutes on a busy machine.
-@pytest.mark.parametrize(("play", "seeds"), [(play_raft, 200), (play_control, 10)], ids=["raft", "control"])
+@pytest.mark.parametrize(
+    ("play", "seeds"), [(play_raft, 200), (play_paxos, 30), (play_control, 10)], ids=["raft", "paxos", "control"]
+)
 def test_invariants_hold_under_random_faults(play: Callable[[int], ConsensusWorld], seeds: int) -> None:
     """Despite lost messages, disk failures, crashes and clock jumps, the state stays correct and every job finishes."""
     play_seeds(play, range(FIRST, FIRST + seeds))

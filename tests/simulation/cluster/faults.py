@@ -22,7 +22,7 @@ from tests.simulation.consensus.world import MS, Faults
 
 @dataclass(frozen=True)
 class ControlFaults(Faults):
-    """Faults in addition to Raft's. Rates are per second across all workers; fractions are of attempts by default."""
+    """Faults in addition to `Faults`. Rates are per second across all workers; fractions are of attempts by default."""
 
     worker_crashes: float = 0.0
     worker_pauses: float = 0.0
@@ -125,7 +125,7 @@ TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}  # Each job can be assigned as a 
 BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More concurrent jobs than are set up.
 
 
-def draw_raft(rng: Random) -> ConsensusSettings:
+def draw_consensus(rng: Random) -> ConsensusSettings:
     return ConsensusSettings(
         heartbeat_ms=rng.choice((25, 50)), election_ms=rng.choice((150, 250)),
         append_bytes_max=rng.choice((400, 65_536)), bulk_bytes_max=20_000, inflight_max=rng.choice((1, 8, 64)),

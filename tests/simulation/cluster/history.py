@@ -1,8 +1,8 @@
 """Invariants of masters, workers and output, checked at every applied entry and over the whole run.
 
-`raft/history.py` checks that all masters apply the same entries. This module checks that they reach the same state, and
-that the state upholds its guarantees on winners, acknowledgements, final job states, tokens, failure counts and output.
-The first master to apply an entry is checked in full; the others are compared with it.
+`consensus/history.py` checks that all masters apply the same entries. This module checks that they reach the same
+state, and that the state upholds its guarantees on winners, acknowledgements, final job states, tokens, failure counts
+and output. The first master to apply an entry is checked in full; the others are compared with it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A simulated master: a Raft node with the real state machine, controller and request handlers, but no I/O.
+"""A simulated master: a consensus node with the real state machine, controller and request handlers, but no I/O.
 
 It mirrors `master/service/server.py`. The real handler coroutines are stepped manually, so that they receive a
 proposal's result in a later step, or `Unknown` if leadership is lost first. All time is simulated.
@@ -231,7 +231,7 @@ class Master(Node):
         self.damaged = True
         return True
 
-    # --- Raft state machine ------------------------------------------------------------------------------------------
+    # --- replicated state machine ------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
         data = self.encoder.encode(self.state)

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.simulation.traces import play_control, play_hosts, play_notifications, play_seeds
+from tests.simulation.traces import play_control, play_control_on_paxos, play_hosts, play_notifications, play_seeds
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "60"))
@@ -79,6 +79,13 @@ def test_random_runs_keep_invariants_and_every_job_ends() -> None:
     if SEEDS >= ALL_SEEDS:
         rare = {what: marks[what] for what in RARE if marks[what] < 2}
         assert not rare, f"rarely covered in {SEEDS} seeds: {rare}"
+
+
+@pytest.mark.timeout(300 + 20 * SEEDS)
+def test_control_plane_keeps_the_same_invariants_on_paxos() -> None:
+    marks = play_seeds(play_control_on_paxos, range(FIRST, FIRST + -(-SEEDS // 5)))
+    if SEEDS >= ALL_SEEDS:
+        assert marks["job committed"] and marks["committed without a majority"] and marks["log copied from a voter"]
 
 
 RARE_ON_HOSTS = (

@@ -21,7 +21,7 @@ from jobrunner.protocol.locks import ForceRelease
 from jobrunner.spec.settings import Settings
 from tests.simulation.cluster.client import SimClient, SimJob
 from tests.simulation.cluster.external_lock import SimExternalLock
-from tests.simulation.cluster.faults import QUEUES, ControlFaults, Load, draw_raft, draw_settings
+from tests.simulation.cluster.faults import QUEUES, ControlFaults, Load, draw_consensus, draw_settings
 from tests.simulation.cluster.history import ControlHistory, state_bytes
 from tests.simulation.cluster.hosts import DiskOutputs, Hosts
 from tests.simulation.cluster.lock_history import LockHistory
@@ -32,6 +32,7 @@ from tests.simulation.cluster.outputs import Outputs
 from tests.simulation.cluster.sinks import SimSinks
 from tests.simulation.cluster.worker import SimWorker
 from tests.simulation.consensus.history import Broken
+from tests.simulation.consensus.variants import RAFT, Variant
 from tests.simulation.consensus.world import MS, ConsensusWorld, Node
 from tests.support.stage_graphs import GRAPHS
 
@@ -47,7 +48,7 @@ class ControlWorld(ConsensusWorld):
     level = 1  # The log level. An entry that raised it would change the seeds known to detect mutants.
 
     def __init__(
-        self, seed: int, *, faults: ControlFaults | None = None, load: Load | None = None,
+        self, seed: int, variant: Variant = RAFT, *, faults: ControlFaults | None = None, load: Load | None = None,
         cluster: Settings | None = None, members: int | None = None, snapshots: bool = True, notices: bool = False,
         hosts: bool = False,
     ) -> None:  # fmt: skip
@@ -72,12 +73,12 @@ class ControlWorld(ConsensusWorld):
         self._jobs: dict[JobId, SimJob] = {}
         self._arrived: dict[tuple[str, str], int] = {}
         self._sent = 0
-        settings = draw_raft(draw)
+        settings = draw_consensus(draw)
         if not snapshots:
             settings = replace(settings, snapshot_bytes=1 << 40)
         faults = faults or (ControlFaults.draw(draw).with_hosts(draw) if hosts else ControlFaults.draw(draw))
         self.hosts = Hosts(self, seed, faults)
-        super().__init__(seed, members=members, faults=faults, settings=settings)
+        super().__init__(seed, variant, members=members, faults=faults, settings=settings)
         for number in range(self.rng.randint(2, 4)):
             self.workers[f"w{number}"] = SimWorker(self, f"w{number}", number)
         self.clients = [SimClient(self, f"c{number}") for number in range(2)]

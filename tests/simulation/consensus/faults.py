@@ -1,4 +1,4 @@
-"""Randomized fault rates and settings for a simulated Raft group."""
+"""Randomized fault rates and settings for a simulated consensus group."""
 
 from dataclasses import dataclass
 from random import Random
@@ -29,6 +29,7 @@ class Faults:
     drift: float = 0.0  # Maximum relative clock drift.
     changes: float = 0.0  # Membership changes.
     wipes: float = 0.0  # Permanent disk losses, after which the member must be replaced.
+    ballots: float = 0.0  # Paxos only: prepare phases that bypass ballot leader election. `draw` leaves them out.
     lose_all: bool = False
 
     @classmethod

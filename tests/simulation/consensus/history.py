@@ -1,4 +1,4 @@
-"""Safety invariants of a Raft group, checked by observing terms, votes, logs and durable state.
+"""Safety invariants of a consensus group, checked by observing terms, votes, logs and durable state.
 
 The checker keeps history, so it finds violations that no single instant shows: two leaders in one term that never
 overlapped, a double vote across a restart, or a committed entry that is later replaced.
@@ -6,17 +6,22 @@ overlapped, a double vote across a restart, or a committed entry that is later r
 Source: Ongaro's thesis, figure 3.2; openraft, tests-turmoil (12 invariants).
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, decode_configuration
-from jobrunner.consensus.core.ready import Save
+from jobrunner.consensus.core.messages import AppendReply, Configuration, Entry, EntryKind, decode_configuration
+from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.ids import MemberId
+from jobrunner.paxos.engine import PaxosEngine
+from jobrunner.paxos.messages import Promise
+from jobrunner.raft.messages import VoteReply
 from jobrunner.raft.state import Candidate
 from tests.simulation.consensus.order import Broken, Order
+from tests.simulation.consensus.variants import RAFT, Variant
 
 
 @dataclass
@@ -28,13 +33,16 @@ class Observed:
     synced_vote: MemberId | None = None
     saving: Save | None = None
     installing: Save | None = None
-    votes: dict[int, MemberId] = field(default_factory=dict)  # Votes sent, by term.
+    votes: dict[int, MemberId] = field(default_factory=dict)  # Votes and promises sent, by term.
+    promised: int = 0  # The highest ballot in a promise sent.
 
 
 @dataclass
 class History:
     members: list[MemberId]
     first: Entry  # The committed initial entry of every member.
+    variant: Variant = RAFT
+    marks: Counter[str] = field(default_factory=Counter)
     observed: dict[MemberId, Observed] = field(default_factory=dict)
     orders: dict[MemberId, Order] = field(default_factory=dict)
     written: dict[tuple[int, int], tuple[Entry, int]] = field(default_factory=dict)  # With the previous entry's term.
@@ -152,8 +160,21 @@ class History:
         if self.chains.setdefault(index, chain) != chain:
             raise Broken(f"two state machines differ after entry {index}")
 
-    def voted(self, member: MemberId, candidate: MemberId, term: int) -> None:
-        """Record that a granted vote was sent."""
+    def sent(self, member: MemberId, send: Send) -> None:
+        """Check that votes and promises are unique, and that promises are durable and kept."""
+        seen, term = self.observed[member], send.message.term
+        match send.message:
+            case VoteReply(granted=True):
+                self._voted(member, send.to, term)
+            case Promise():
+                self._voted(member, send.to, term)
+                if seen.synced_term <= term and (seen.synced_term, seen.synced_vote) != (term, send.to):
+                    raise Broken(f"{member} promises ballot {term} to {send.to} before that is durable")
+                seen.promised = max(seen.promised, term)
+            case AppendReply() if term < seen.promised:
+                raise Broken(f"{member} accepts ballot {term} after promising {seen.promised}")
+
+    def _voted(self, member: MemberId, candidate: MemberId, term: int) -> None:
         given = self.observed[member].votes.setdefault(term, candidate)
         if given != candidate:
             raise Broken(f"{member} voted in term {term} for {given} and for {candidate}")
@@ -211,9 +232,41 @@ class History:
             covered = entry.index < engine.log.first_index
             if term < engine.term and not covered and engine.log.term_at(entry.index) != entry.term:
                 raise Broken(f"{engine.member} leads term {engine.term} without the committed entry {entry}")
+        if isinstance(engine, PaxosEngine):
+            self._check_promises(engine)
+
+    def _check_promises(self, engine: Engine) -> None:
+        """Check that a new leader has the promises of an election quorum of the configuration that it adopted.
+
+        While that configuration is uncommitted, the promises must also overlap every commit quorum of the previous one.
+        """
+        leader, ballot, own = engine.member, engine.term, self.observed[engine.member]
+        promised = {member for member, seen in self.observed.items() if seen.votes.get(ballot) == leader}
+        if (own.synced_term, own.synced_vote) == (ballot, leader):
+            promised.add(leader)
+        voters, before = self._voters_in_log(engine)
+        if len(promised & voters) < self.variant.election_size(len(voters)):
+            raise Broken(f"{leader} leads ballot {ballot}, but only {sorted(promised)} of {sorted(voters)} promised")
+        if len(before - promised) >= self.variant.commit_size(len(before)):
+            raise Broken(f"{leader} leads ballot {ballot} without the old commit quorum {sorted(before - promised)}")
+        if voters != before:
+            self.marks["elected during a change"] += 1
+
+    def _voters_in_log(self, engine: Engine) -> tuple[set[MemberId], set[MemberId]]:
+        """Return the voters of a member's latest configuration, and those of the last committed one in its log.
+
+        Both are read from the log entries, independently of the engine.
+        """
+        log = engine.log
+        shared = min(len(self.committed), log.last_index)
+        while shared >= log.first_index and log.term_at(shared) != self.committed[shared - 1].term:
+            shared -= 1
+        groups = [self._configuration_at(shared)]
+        groups += [decode_configuration(one) for one in entries_of(engine, shared + 1) if one.kind == EntryKind.CONFIG]
+        return {one.id for one in groups[-1].voters}, {one.id for one in groups[0].voters}
 
     def _check_committed(self, engine: Engine, first: int) -> None:
-        """Check state machine safety, and that committed entries are durable on a majority."""
+        """Check state machine safety, and that committed entries are durable on a quorum."""
         if engine.log.first_index - 1 > len(self.committed):
             raise Broken(f"{engine.member} holds a snapshot at the uncommitted index {engine.log.first_index - 1}")
         for entry in entries_of(engine, max(first, engine.log.first_index), engine.commit_index):
@@ -223,27 +276,31 @@ class History:
                         f"{engine.member} commits {entry}, another member committed {self.committed[entry.index - 1]}"
                     )
                 continue
-            voters = self._voters_at(engine)
-            holders = [voter for voter in voters if self._holds(voter, entry)]
-            if len(holders) <= len(voters) // 2:
-                raise Broken(f"{engine.member} commits {entry}, but only {holders} of {voters} have synced it")
+            self._check_holders(engine, entry)
             self.committed.append(entry)
             self.committed_in.append(engine.term)
             if entry.kind == EntryKind.CONFIG:
                 self._check_configuration(entry)
 
-    def _voters_at(self, engine: Engine) -> list[MemberId]:
-        """Return the voters of the latest configuration, read from the log entries independently of the engine."""
-        tail = entries_of(engine, max(len(self.committed) + 1, engine.log.first_index))
-        found = [decode_configuration(entry) for entry in tail if entry.kind == EntryKind.CONFIG]
-        return [one.id for one in (found[-1] if found else self.configurations[-1][1]).voters]
+    def _check_holders(self, engine: Engine, entry: Entry) -> None:
+        """Check that a commit quorum has synced `entry`, and during a change, a member of every old election quorum."""
+        voters, before = self._voters_in_log(engine)
+        holders = {voter for voter in voters | before if self._holds(voter, entry)}
+        if len(holders & voters) < self.variant.commit_size(len(voters)):
+            raise Broken(
+                f"{engine.member} commits {entry}, but only {sorted(holders)} of {sorted(voters)} have synced it"
+            )
+        if len(before - holders) >= self.variant.election_size(len(before)):
+            raise Broken(f"{engine.member} commits {entry} without the old election quorum {sorted(before - holders)}")
+        if 2 * len(holders & voters) <= len(voters):
+            self.marks["committed without a majority"] += 1
 
     def _holds(self, voter: MemberId, entry: Entry) -> bool:
         synced = self.observed[voter].synced
         return len(synced) >= entry.index and synced[entry.index - 1].term == entry.term
 
     def _check_configuration(self, entry: Entry) -> None:
-        """Check that configurations change by one member at a time, so that their majorities intersect."""
+        """Check that configurations change by one member at a time, so that their quorums can intersect."""
         (_, before), after = self.configurations[-1], decode_configuration(entry)
         if len({one.id for one in before.voters} ^ {one.id for one in after.voters}) > 1:
             raise Broken(f"entry {entry.index} changes more than one voter: {before} to {after}")

@@ -1,8 +1,8 @@
 """Partial partition scenarios, and measurement of the write outages that they cause.
 
-A *hub* is a voter with two-way links to a majority of the voters, including itself. If a hub exists, writes must
-continue. During a membership change, it must be a hub in both the old and the new configuration, even if its own log
-has neither.
+A *hub* is a voter with two-way links to an election quorum, including itself. If a hub exists, writes must continue.
+During a membership change, it must be a hub in both the old and the new configuration, even if its own log has neither.
+With flexible quorums, writes must also continue without a hub while the leader keeps its links to a commit quorum.
 
     quorum loss                     constrained election               chained links
     leader ── hub ── b              leader     hub ── b                leader ── hub ── c
@@ -21,10 +21,11 @@ from msgspec.structs import replace
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.consensus.core.messages import EntryKind, Member
-from jobrunner.consensus.core.quorums import majority
+from jobrunner.consensus.core.roles import Leader
 from jobrunner.ids import MemberId
 from tests.simulation.consensus.node import Node
 from tests.simulation.consensus.scenarios import ONE_BY_ONE, begin_figure_8, leader_of
+from tests.simulation.consensus.variants import RAFT, Variant
 from tests.simulation.consensus.world import MS, ConsensusWorld, Faults
 
 QUICK = replace(ONE_BY_ONE, append_bytes_max=400, inflight_max=8)
@@ -70,9 +71,11 @@ def star(world: ConsensusWorld, hub: Node) -> None:
         world.cut_between({leaf}, leaves - {leaf})
 
 
-def begin(seed: int, members: int, settings: ConsensusSettings) -> tuple[ConsensusWorld, Writer, Node, list[Node]]:
+def begin(
+    seed: int, variant: Variant, members: int, settings: ConsensusSettings
+) -> tuple[ConsensusWorld, Writer, Node, list[Node]]:
     """Start a healthy group under load. Return the world, the writer, the leader, and the shuffled followers."""
-    world = ConsensusWorld(seed, members=members, faults=Faults(), settings=settings)
+    world = ConsensusWorld(seed, variant, members=members, faults=Faults(), settings=settings)
     writer = Writer(world)
     leader = leader_of(world)
     world.run(world.rng.randint(400, 600) * MS)
@@ -81,14 +84,16 @@ def begin(seed: int, members: int, settings: ConsensusSettings) -> tuple[Consens
     return world, writer, leader, others
 
 
-def quorum_loss(seed: int, settings: ConsensusSettings, members: int = 5) -> tuple[ConsensusWorld, Writer]:
-    world, writer, _, (hub, *_) = begin(seed, members, settings)
+def quorum_loss(seed: int, settings: ConsensusSettings, variant: Variant = RAFT) -> tuple[ConsensusWorld, Writer]:
+    world, writer, _, (hub, *_) = begin(seed, variant, 5, settings)
     star(world, hub)
     return world, writer
 
 
-def constrained_election(seed: int, settings: ConsensusSettings, members: int = 5) -> tuple[ConsensusWorld, Writer]:
-    world, writer, leader, (hub, *_) = begin(seed, members, settings)
+def constrained_election(
+    seed: int, settings: ConsensusSettings, variant: Variant = RAFT
+) -> tuple[ConsensusWorld, Writer]:
+    world, writer, leader, (hub, *_) = begin(seed, variant, 5, settings)
     world.cut_between({leader.member}, {hub.member})
     world.run(world.rng.randint(5, 20) * settings.heartbeat_ms * MS)
     star(world, hub)
@@ -96,8 +101,8 @@ def constrained_election(seed: int, settings: ConsensusSettings, members: int = 
     return world, writer
 
 
-def chained_links(seed: int, settings: ConsensusSettings) -> tuple[ConsensusWorld, Writer]:
-    world, writer, leader, (_, end) = begin(seed, 3, settings)
+def chained_links(seed: int, settings: ConsensusSettings, variant: Variant = RAFT) -> tuple[ConsensusWorld, Writer]:
+    world, writer, leader, (_, end, *_) = begin(seed, variant, 3, settings)
     world.cut_between({leader.member}, {end.member})
     return world, writer
 
@@ -108,14 +113,46 @@ CASES = {"quorum loss": quorum_loss, "constrained election": constrained_electio
 def hubs(world: ConsensusWorld) -> list[MemberId]:
     """Return the members that are hubs in the latest committed configuration and in all that may still commit."""
     committed_index, _ = world.history.configurations[-1]
-    memberships = [node.engine.membership for node in world.nodes.values()]
-    groups = [world.history.voters(), *(set(one.voters) for one in memberships if one.index > committed_index)]
+    committed = world.history.voters()
+    groups = [(committed, world.variant.election_size(len(committed)))]
+    groups += [
+        (set(node.engine.voters), node.election_size())
+        for node in world.nodes.values()
+        if node.engine.membership.index > committed_index or node.engine.voters.keys() == committed
+    ]
+    return [name for name in world.nodes if all(reaches(world, name, *group) for group in groups)]
 
-    def is_hub(one: MemberId, voters: set[MemberId]) -> bool:
-        reached = {other for other in voters if world.is_linked(one, other) and world.is_linked(other, one)}
-        return one in reached and len(reached) >= majority(len(voters))
 
-    return [name for name in world.nodes if all(is_hub(name, voters) for voters in groups)]
+def reaches(world: ConsensusWorld, one: MemberId, voters: set[MemberId], count: int) -> bool:
+    """Return whether `one` is among `voters`, and has two-way links to `count` of them, including itself."""
+    reached = {other for other in voters if world.is_linked(one, other) and world.is_linked(other, one)}
+    return one in reached and len(reached) >= count
+
+
+def has_sitting_leader(world: ConsensusWorld) -> bool:
+    """Return whether an unchallenged leader is in contact with a commit quorum, and no change is in progress."""
+    newest = max(world.nodes.values(), key=lambda node: (node.engine.term, node.leading_epoch))
+    engine, role = newest.engine, newest.engine.role
+    if (
+        not isinstance(role, Leader)
+        or engine.now_ms < role.quorum_due_ms
+        or engine.membership.index > engine.commit_index
+    ):
+        return False
+    since_ms = engine.now_ms - 2 * world.settings.heartbeat_ms
+    heard = {voter for voter in engine.voters if voter == newest.member or role.progress[voter].heard_ms > since_ms}
+    return reaches(world, newest.member, heard, world.variant.commit_size(len(engine.voters)))
+
+
+def must_write(world: ConsensusWorld) -> bool:
+    """Return whether the links allow writes."""
+    if hubs(world):
+        world.mark("writes with a hub")
+    elif world.variant.commit_quorum and has_sitting_leader(world):
+        world.mark("writes without a hub")
+    else:
+        return False
+    return True
 
 
 def cut_at_random(world: ConsensusWorld, rng: Random) -> None:
@@ -127,29 +164,26 @@ def cut_at_random(world: ConsensusWorld, rng: Random) -> None:
         world.cut_between({one}, {other}) if rng.random() < 0.6 else world.cut_one_way({one}, {other})
 
 
-def random_links(seed: int) -> list[int]:
-    """Repeatedly cut random links. Return the write outage after each cut that left a hub.
-
-    Outages are in percent of the minimum election timeout.
-    """
+def play_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
+    """Repeatedly cut random links, and check that writes continue as long as the links allow it."""
     rng = Random(seed)
-    world = ConsensusWorld(seed, members=rng.choice((3, 5, 5, 7)), faults=Faults(), settings=QUICK)
+    world = ConsensusWorld(seed, variant, members=rng.choice((3, 5, 5, 7)), faults=Faults(), settings=QUICK)
     writer = Writer(world)
-    election_ms, gaps = QUICK.election_ms, []
+    election_ms = QUICK.election_ms
     world.run(5 * election_ms * MS)
     for _ in range(6):
         if rng.random() < 0.5:
             world.heal()
         cut_at_random(world, rng)
-        if hubs(world):
-            gaps.append(100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms)
+        if must_write(world):
+            writer.gap_ms(GAP_MAX * election_ms)
             for _ in range(20):  # Writes must keep succeeding.
-                gaps.append(100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms)
+                writer.gap_ms(GAP_MAX * election_ms)
                 world.run(rng.randint(0, election_ms // 2) * MS)
         else:
             world.run(rng.randint(0, 4 * election_ms) * MS)
     world.settle()
-    return gaps
+    return world
 
 
 def change_members(world: ConsensusWorld, *, growth: float) -> None:
@@ -196,14 +230,14 @@ def cut_unless_needed(world: ConsensusWorld, one: MemberId, other: MemberId) -> 
             world.heal_between(one, other)
 
 
-def changing_links(seed: int) -> list[int]:
-    """Run like `random_links`, but favor hubs whose configuration is stale or will be rolled back."""
+def play_changing_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
+    """Run like `play_links`, but favor hubs whose configuration is stale or will be rolled back."""
     rng = Random(seed)
     world = ConsensusWorld(
-        seed, members=rng.choice((3, 3, 4, 5)), faults=Faults(), settings=rng.choice((QUICK, COMPACTING))
+        seed, variant, members=rng.choice((3, 3, 4, 5)), faults=Faults(), settings=rng.choice((QUICK, COMPACTING))
     )
     writer = Writer(world)
-    election_ms, gaps = QUICK.election_ms, []
+    election_ms = QUICK.election_ms
     for _ in range(4):
         world.heal()
         writer.gap_ms(10 * election_ms)
@@ -221,29 +255,20 @@ def changing_links(seed: int) -> list[int]:
         for name in (*leaders, *known):
             cut_unless_needed(world, stale.member, name)
         world.run(5 * MS)  # An in-flight change may arrive and leave no hub.
-        if hubs(world):
-            gaps += [100 * writer.gap_ms(GAP_MAX * election_ms) // election_ms for _ in range(3)]
+        if must_write(world):
+            for _ in range(3):
+                writer.gap_ms(GAP_MAX * election_ms)
         else:
             world.run(rng.randint(2, 4) * election_ms * MS)
     world.settle()
-    return gaps
+    return world
 
 
-def play_links(seed: int) -> None:
-    """Check that writes continue under random cuts as long as a hub exists."""
-    random_links(seed)
-
-
-def play_changing_links(seed: int) -> None:
-    """Check that writes continue even if the hub has missed membership changes."""
-    changing_links(seed)
-
-
-def play_copies(seed: int) -> None:
+def play_copies(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Make each master the hub in turn so that it copies from the others, with some messages delayed."""
     faults = Faults(late=0.1, duplicates=0.1, sync_us=(100, 5 * MS))
     world = ConsensusWorld(
-        seed, members=5, faults=faults, settings=replace(QUICK, append_bytes_max=40, bulk_bytes_max=150)
+        seed, variant, members=5, faults=faults, settings=replace(QUICK, append_bytes_max=40, bulk_bytes_max=150)
     )
     rng = world.rng
     for _ in range(30):
@@ -260,14 +285,15 @@ def play_copies(seed: int) -> None:
             world.run(rng.randint(1, 30) * MS)
             hub.start()
     world.settle()
+    return world
 
 
-def play_replaced_copies(seed: int) -> None:
+def play_replaced_copies(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Let a copy replace an old entry that the member has acknowledged, then reconnect that leader.
 
     The scenario starts like figure 8 of the Raft paper.
     """
-    world = ConsensusWorld(seed, members=5, faults=Faults(), settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=5, faults=Faults(), settings=ONE_BY_ONE)
     names = set(world.nodes)
     fifth, third = begin_figure_8(world)[1:]
     world.heal()
@@ -276,11 +302,12 @@ def play_replaced_copies(seed: int) -> None:
     world.run(world.rng.randint(3, 6) * ONE_BY_ONE.election_ms * MS)
     world.heal()
     world.settle()
+    return world
 
 
-def play_last_holder(seed: int) -> None:
+def play_last_holder(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Connect the last remaining holder of the latest entry to an old leader with a longer, conflicting log."""
-    world = ConsensusWorld(seed, members=5, faults=Faults(), settings=QUICK)
+    world = ConsensusWorld(seed, variant, members=5, faults=Faults(), settings=QUICK)
     names = set(world.nodes)
     for _ in range(3):
         old = leader_of(world)
@@ -303,3 +330,4 @@ def play_last_holder(seed: int) -> None:
             gone.start()
         world.run(100 * MS)
     world.settle()
+    return world

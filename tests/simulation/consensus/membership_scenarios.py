@@ -8,15 +8,16 @@ from jobrunner.consensus.core.roles import Leader
 from jobrunner.ids import MemberId
 from tests.simulation.consensus.node import Node
 from tests.simulation.consensus.scenarios import ONE_BY_ONE, leader_of
+from tests.simulation.consensus.variants import RAFT, Variant
 from tests.simulation.consensus.world import MS, ConsensusWorld, Faults
 
 CHANGING = Faults(loss=0.05, cuts=8, crashes=1)
 TAKEN_BACK = replace(ONE_BY_ONE, snapshot_bytes=200, trailing_entries=3)
 
 
-def play_changes(seed: int) -> None:
+def play_changes(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Partition leaders in the middle of changes, including right after their election."""
-    world = ConsensusWorld(seed, members=4, faults=CHANGING, settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=4, faults=CHANGING, settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(200):
         for node in world.awake():
@@ -25,11 +26,12 @@ def play_changes(seed: int) -> None:
         world.propose_somewhere()
         world.run(rng.randint(1 * MS, rng.choice((5, 40, 150)) * MS))
     world.settle()
+    return world
 
 
-def play_overlapping_changes(seed: int) -> None:
+def play_overlapping_changes(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Give two leaders one change each that the other lacks (the four-server example from raft-dev, 2015)."""
-    world = ConsensusWorld(seed, members=4, settings=ONE_BY_ONE, faults=Faults())
+    world = ConsensusWorld(seed, variant, members=4, settings=ONE_BY_ONE, faults=Faults())
 
     def leads(names: set[MemberId]) -> Node | None:
         return next(
@@ -58,11 +60,12 @@ def play_overlapping_changes(seed: int) -> None:
     world.cut_between({first.member, learner.member, third.member}, others - {third.member})
     world.run(1_000 * MS)
     world.settle()
+    return world
 
 
-def play_reverted_changes(seed: int) -> None:
+def play_reverted_changes(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Partition a leader with an uncommitted change, let the others make progress, then heal the partition."""
-    world = ConsensusWorld(seed, members=5, settings=TAKEN_BACK, faults=Faults())
+    world = ConsensusWorld(seed, variant, members=5, settings=TAKEN_BACK, faults=Faults())
     rng = world.rng
     for _ in range(6):
         world.run(rng.randint(150, 300) * MS)
@@ -79,11 +82,12 @@ def play_reverted_changes(seed: int) -> None:
         world.run(rng.randint(100, 300) * MS)
         world.heal()
     world.settle()
+    return world
 
 
-def play_changes_while_cut_off(seed: int) -> None:
+def play_changes_while_cut_off(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Let a leader remove the followers that it cannot reach, in back-to-back changes."""
-    world = ConsensusWorld(seed, members=5, settings=ONE_BY_ONE, faults=Faults())
+    world = ConsensusWorld(seed, variant, members=5, settings=ONE_BY_ONE, faults=Faults())
     rng = world.rng
     for _ in range(4):
         world.run(rng.randint(50, 200) * MS)
@@ -102,11 +106,12 @@ def play_changes_while_cut_off(seed: int) -> None:
         world.run(rng.randint(1, 50) * MS)
         world.heal()
     world.settle()
+    return world
 
 
-def play_lost_disks(seed: int) -> None:
+def play_lost_disks(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Combine a lagging member, a wiped member and a paused member with the full log, in random order."""
-    world = ConsensusWorld(seed, members=3, settings=ONE_BY_ONE, faults=Faults())
+    world = ConsensusWorld(seed, variant, members=3, settings=ONE_BY_ONE, faults=Faults())
     rng = world.rng
     world.run(300 * MS)
     for _ in range(20):
@@ -128,11 +133,14 @@ def play_lost_disks(seed: int) -> None:
         world.run(500 * MS)
         complete.wake()
     world.settle()
+    return world
 
 
-def play_first_starts(seed: int) -> None:
+def play_first_starts(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Bootstrap a group from empty disks, and lose one disk again in the process."""
-    world = ConsensusWorld(seed, members=3 + 2 * (seed % 2), settings=ONE_BY_ONE, faults=Faults(loss=0.3), blank=True)
+    world = ConsensusWorld(
+        seed, variant, members=3 + 2 * (seed % 2), settings=ONE_BY_ONE, faults=Faults(loss=0.3), blank=True
+    )
     rng = world.rng
     unlucky = rng.choice(list(world.nodes.values()))
     world.run(rng.randint(0, 500) * MS)
@@ -142,3 +150,4 @@ def play_first_starts(seed: int) -> None:
         world.propose_somewhere()
         world.run(rng.randint(1, 20) * MS)
     world.settle()
+    return world

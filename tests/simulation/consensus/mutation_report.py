@@ -1,4 +1,4 @@
-"""The table of Raft mutants, each with the scenario and the invariant that detect it.
+"""The table of mutants, each with the scenario and the invariant that detect it.
 
 `python -m tests.simulation.consensus.mutation_report [SEEDS [NAMES]]` prints how many seeds detect each mutant.
 """
@@ -17,7 +17,10 @@ from tests.simulation.consensus import membership_mutants as members
 from tests.simulation.consensus import membership_scenarios as changes
 from tests.simulation.consensus import mutants as core
 from tests.simulation.consensus import order_mutants as order
+from tests.simulation.consensus import paxos_mutants as paxos
+from tests.simulation.consensus import paxos_scenarios as ballots
 from tests.simulation.consensus.scenarios import Play
+from tests.simulation.consensus.variants import PAXOS, RAFT, TWO_OF_FIVE, TWO_OF_FOUR, Variant
 
 PLAYS: tuple[Play, ...] = (
     scenarios.play_hard, scenarios.play_failing, scenarios.play_lossy_leaders, scenarios.play_figure_8,
@@ -26,6 +29,17 @@ PLAYS: tuple[Play, ...] = (
     changes.play_overlapping_changes, changes.play_reverted_changes, changes.play_changes_while_cut_off,
     changes.play_lost_disks, changes.play_first_starts, links.play_links, links.play_copies, links.play_replaced_copies,
     links.play_last_holder, links.play_changing_links,
+)  # fmt: skip
+# These depend on Raft's elections, or on the exact number of voters and on majorities.
+RAFT_ONLY = (
+    scenarios.play_figure_8,
+    links.play_replaced_copies,
+    changes.play_overlapping_changes,
+    links.play_last_holder,
+)
+PAXOS_PLAYS: tuple[Play, ...] = (
+    *(play for play in PLAYS if play not in RAFT_ONLY), ballots.play_ballots, ballots.play_adoptions,
+    ballots.play_stale_candidate, ballots.play_split_promotion, ballots.play_split_removal, ballots.play_handover,
 )  # fmt: skip
 
 
@@ -37,6 +51,7 @@ class Mutant:
     play: Play
     pattern: str = ""
     first: int = 1  # The first seed to try, if seed 1 does not produce the expected failure.
+    variant: Variant = RAFT
 
 
 MUTANTS = {
@@ -80,8 +95,31 @@ MUTANTS = {
         Mutant(order.vote_forgotten, scenarios.play_hard, "had voted in term"),
         Mutant(order.commit_index_not_checked, scenarios.play_hard, "went back from commit"),
         Mutant(order.older_snapshot_installed, scenarios.play_snapshots, "went back from applied", first=13),
+        Mutant(paxos.promise_forgotten, ballots.play_ballots, "accepts .* after promising", first=2, variant=PAXOS),
+        Mutant(paxos.promise_forgotten_on_restart, ballots.play_ballots, "synced term, vote", variant=PAXOS),
+        Mutant(paxos.promise_before_save, ballots.play_ballots, "before that is durable", variant=PAXOS),
+        Mutant(paxos.ballot_promised_twice, ballots.play_ballots, "voted in term", first=3, variant=PAXOS),
+        Mutant(paxos.nothing_adopted, ballots.play_adoptions, "without the committed entry", variant=PAXOS),
+        Mutant(paxos.longer_log_kept, scenarios.play_lossy_leaders, "without the committed entry", variant=PAXOS),
+        Mutant(paxos.decided_entry_overwritten, scenarios.play_hard, "without the committed entry", variant=PAXOS),
+        Mutant(
+            paxos.promises_of_the_old_configuration, ballots.play_stale_candidate, "without the committed entry",
+            variant=PAXOS,
+        ),
+        Mutant(paxos.promise_of_an_old_ballot, ballots.play_ballots, "only .* promised", first=4, variant=PAXOS),
+        Mutant(paxos.quorums_do_not_intersect, scenarios.play_hard, "only .* promised", first=2, variant=TWO_OF_FIVE),
+        Mutant(
+            paxos.commit_quorum_kept_during_promotion, ballots.play_split_promotion, "the old election quorum",
+            variant=TWO_OF_FOUR,
+        ),
+        Mutant(
+            paxos.election_quorum_kept_during_removal, ballots.play_split_removal, "without the committed entry",
+            variant=TWO_OF_FIVE,
+        ),
+        Mutant(paxos.handover_without_check, ballots.play_handover, "deposed", variant=TWO_OF_FIVE),
+        Mutant(paxos.handover_never_offered, ballots.play_handover, "takes over", variant=TWO_OF_FIVE),
     )
-}
+}  # fmt: skip
 
 # The twelve invariants of openraft, each with a mutant that violates it before any other.
 INVARIANTS = {
@@ -100,10 +138,10 @@ INVARIANTS = {
 }
 
 
-def finding(play: Play, seed: int) -> str | None:
+def finding(play: Play, seed: int, variant: Variant = RAFT) -> str | None:
     """Run a scenario and return its failure message, or None if it passes."""
     try:
-        play(seed)
+        play(seed, variant)
     except Exception as error:
         return f"{type(error).__name__}: {error}"
     return None
@@ -114,7 +152,7 @@ def statistics(mutants: dict[str, Mutant], seeds: int) -> None:
     for name, one in mutants.items():
         with pytest.MonkeyPatch.context() as patch:
             one.install(patch)
-            found = {seed: text for seed in range(1, seeds + 1) if (text := finding(one.play, seed))}
+            found = {seed: text for seed in range(1, seeds + 1) if (text := finding(one.play, seed, one.variant))}
         so = [seed for seed, text in found.items() if re.search(one.pattern, text)]
         first = f"first in {min(found, default=0)}, so in {so[:3]}"
         print(f"{name}: found in {len(found)} of {seeds} seeds of {one.play.__name__}, {first}", flush=True)

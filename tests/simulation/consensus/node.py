@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from jobrunner.consensus.core.messages import Entry, EntryKind, Member, encode_message
+from jobrunner.consensus.core.messages import Entry, EntryKind, Member, Message, TimeoutNow, encode_message
 from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.core.roles import Leader, ReadReady
 from jobrunner.consensus.core.snapshot import Snapshot
@@ -18,7 +18,8 @@ from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import JobrunnerError, StorageFailed
 from jobrunner.ids import MemberId
-from jobrunner.raft.messages import PreVoteReply, VoteReply
+from jobrunner.paxos.messages import Suffix
+from jobrunner.raft.messages import PreVoteReply
 from tests.simulation.consensus.faults import MS
 from tests.support.faulty_files import FaultyDisk, FaultyFiles, PowerCut
 
@@ -109,6 +110,13 @@ class Node:
         named = {*self.engine.members, *(role.leaving if isinstance(role, Leader) else ())}
         return named or set(self.world.nodes)
 
+    def election_size(self, *, after_restart: bool = False) -> int:
+        """Return the size of an election quorum by its log, which depends on whether it knows a change is committed."""
+        engine = self.engine
+        latest, commit_index = engine.membership, engine.durable.commit if after_restart else engine.commit_index
+        before = engine.log.memberships.at(latest.index - 1) if latest.index > commit_index else latest
+        return self.world.variant.election_size(len(latest.voters), len(before.voters))
+
     def start(self) -> None:
         world = self.world
         self.disk.fail_syncs = False  # The disk is repaired before the restart.
@@ -121,7 +129,7 @@ class Node:
         self.chain, self.applied_bytes, self.snapshotting, self._config_index = 0, 0, False, 0
         self.store = Store.open(DIRECTORY, world.settings, FaultyFiles(self.disk))
         log, newest = self.store.log, self.store.snapshot
-        self.engine = world.protocol(
+        self.engine = world.variant.protocol(
             member=self.member, log=log, state=self.store.state, settings=world.settings, rng=world.rng,
             snapshot=newest,
         )  # fmt: skip
@@ -180,14 +188,27 @@ class Node:
         if self.paused_since is not None:
             self.inbox.append((sender, message))
             return
-        last_index, decoded = self.engine.log.last_index, self.engine.decode(message)
-        installing = self.engine.installing
-        self.engine.step(sender, decoded)
-        if isinstance(decoded, PreVoteReply) and self.engine.log.last_index != last_index:
-            self.world.mark("log copied from a voter")
-        elif isinstance(decoded, PreVoteReply) and self.engine.installing and not installing:
-            self.world.mark("snapshot copied from a voter")
+        decoded = self.engine.decode(message)
+        if isinstance(decoded, PreVoteReply | Suffix):
+            self._step_copy(sender, decoded)
+        else:
+            self.engine.step(sender, decoded)
+        if isinstance(decoded, TimeoutNow):
+            self.world.mark("takeover requested")
         self.pump()
+
+    def _step_copy(self, sender: MemberId, message: Message) -> None:
+        """Process a message that may carry a part of a donor's log, and record what it changed."""
+        engine, log = self.engine, self.engine.log
+        last, installing, voters = (log.last_index, log.last_term), engine.installing, engine.voters
+        engine.step(sender, message)
+        changes = {
+            "log copied from a voter": (log.last_index, log.last_term) != last,
+            "snapshot copied from a voter": engine.installing and not installing,
+            "entries replaced by a copy": not log.matches(*last),
+            "voters changed by a copy": engine.voters != voters,
+        }
+        self.world.marks.update(what for what, happened in changes.items() if happened)
 
     def propose(self, data: bytes) -> bool:
         try:
@@ -368,8 +389,7 @@ class Node:
 
     def _send(self, sends: tuple[Send, ...]) -> None:
         for send in sends:
-            if isinstance(send.message, VoteReply) and send.message.granted:
-                self.world.history.voted(self.member, send.to, send.message.term)
+            self.world.history.sent(self.member, send)
             self.world.send(self, send.to, encode_message(send.message))
 
     def _schedule_tick(self) -> None:

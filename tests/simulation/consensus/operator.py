@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.consensus.core.messages import Member
-from jobrunner.consensus.core.quorums import majority
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import MemberId
@@ -18,6 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.consensus.world import ConsensusWorld
 
 VOTERS_MAX = 5
+FLEXIBLE_VOTERS_MAX = 7
 
 
 class Operator:
@@ -51,7 +51,7 @@ class Operator:
         return True
 
     def lose_a_disk(self) -> None:
-        """Kill a member and destroy its disk, provided that every possible configuration keeps a majority."""
+        """Kill a member and destroy its disk, if every possible configuration keeps an election quorum."""
         world = self._world
         alive = [node for node in world.nodes.values() if not node.wiped]
         node = world.rng.choice(alive)
@@ -62,14 +62,14 @@ class Operator:
             world.at(world.rng.randint(1, 200 * MS), lambda: world.start_blank(node))
 
     def may_lose(self, node: "Node") -> bool:
-        """Return whether the committed and any pending configurations keep a majority without `node`."""
+        """Return whether the committed and any pending configurations keep an election quorum without `node`."""
         world = self._world
         alive = [one for one in world.nodes.values() if not one.wiped]
         lost = {one.member for one in world.nodes.values() if one.wiped} | {node.member}
-        groups = [one.engine.membership.voters for one in alive if hasattr(one, "engine")]
-        if node.member in world.history.voters() and any(self._dead(group, lost) for group in groups):
+        views = [one for one in alive if hasattr(one, "engine")]
+        if node.member in world.history.voters() and any(self._dead(one.engine.voters, lost) for one in views):
             return False
-        return not any(len(group) - len(lost & set(group)) < majority(len(group)) for group in groups)
+        return all(len(one.engine.voters.keys() - lost) >= one.election_size(after_restart=True) for one in views)
 
     def _dead(self, voters: "dict[MemberId, Member] | object", lost: set[MemberId]) -> bool:
         """Return whether more than one voter is lost. An entry may have been on a bare majority that included them."""
@@ -88,7 +88,7 @@ class Operator:
             if strangers or len(world.nodes) < 12:
                 node = strangers[0] if strangers else world.join()
                 kinds.append(AddLearner(Member(node.member, node.master_id, f"host{node.master_id}:1")))
-        if len(group.voters) < VOTERS_MAX:
+        if len(group.voters) < (FLEXIBLE_VOTERS_MAX if world.variant.commit_quorum else VOTERS_MAX):
             kinds += [Promote(name) for name in learners]
         kinds += [Remove(name) for name in group.members if len(group.voters) > 1 or name in group.learners]
         kinds += [Remove(name) for name in lost] * 3
@@ -96,14 +96,14 @@ class Operator:
         return wanted if wanted is None or self._is_safe(leader, wanted) else None
 
     def _is_safe(self, leader: "Node", wanted: Change) -> bool:
-        """Return False for a change that would leave no majority with intact disks."""
+        """Return False for a change that would leave no election quorum with intact disks."""
         voters = set(leader.engine.voters)
         if isinstance(wanted, Remove):
             voters.discard(wanted.member)
         elif isinstance(wanted, Promote):
             voters.add(wanted.member)
         living = [name for name in voters if not self._world.nodes[name].wiped]
-        return bool(voters) and len(living) >= majority(len(voters))
+        return bool(voters) and len(living) >= self._world.variant.election_size(len(voters), len(leader.engine.voters))
 
     def _name(self, leader: "Node", wanted: Change) -> str:
         match wanted:

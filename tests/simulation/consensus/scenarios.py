@@ -1,6 +1,7 @@
 """Directed scenarios, each of which repeatedly creates the conditions for one class of bugs.
 
-Every scenario takes a seed and ends with `settle`, so the unmodified engine must stay safe and make progress.
+Every scenario takes a seed and a variant, and ends with `settle`, so the unmodified engine must stay safe and make
+progress.
 """
 
 from collections.abc import Callable
@@ -12,9 +13,10 @@ from jobrunner.consensus.core.roles import Leader
 from jobrunner.ids import MemberId
 from jobrunner.raft.state import Candidate
 from tests.simulation.consensus.node import Node
+from tests.simulation.consensus.variants import RAFT, Variant
 from tests.simulation.consensus.world import MS, ConsensusWorld, Faults
 
-Play = Callable[[int], None]
+Play = Callable[[int, Variant], ConsensusWorld]
 
 HARD = Faults(
     loss=0.05, duplicates=0.1, late=0.1, crashes=8, pauses=1, cuts=4, breaks=4, stalls=0.1, lose_all=True,
@@ -31,23 +33,25 @@ SNAPSHOTS = replace(
 )
 
 
-def play_hard(seed: int) -> None:
+def play_hard(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Inject every kind of fault at a high rate."""
-    world = ConsensusWorld(seed, members=3 + 2 * (seed % 2), faults=HARD)
+    world = ConsensusWorld(seed, variant, members=3 + 2 * (seed % 2), faults=HARD)
     world.play(3_000 * MS)
     world.settle()
+    return world
 
 
-def play_failing(seed: int) -> None:
+def play_failing(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Fail syncs, restart processes so that they read from the page cache, and then cut the power."""
-    world = ConsensusWorld(seed, members=3 + 2 * (seed % 2), faults=FAILING)
+    world = ConsensusWorld(seed, variant, members=3 + 2 * (seed % 2), faults=FAILING)
     world.play(3_000 * MS)
     world.settle()
+    return world
 
 
-def play_lossy_leaders(seed: int) -> None:
+def play_lossy_leaders(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Cut the power of leaders whose entries are at most partly replicated (as in MIT 6.5840, Figure8)."""
-    world = ConsensusWorld(seed, members=3, faults=LOSSY, settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=3, faults=LOSSY, settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(150):
         for node in world.awake():
@@ -60,14 +64,15 @@ def play_lossy_leaders(seed: int) -> None:
                         node.crash(power=True)
         world.run(rng.randint(5 * MS, 60 * MS))
         down = [node for node in world.nodes.values() if not node.running]
-        if len(down) > 1 or (down and rng.random() < 0.3):
+        if len(world.nodes) - len(down) < variant.election_size(len(world.nodes)) or (down and rng.random() < 0.3):
             rng.choice(down).start()
     world.settle()
+    return world
 
 
-def play_elections(seed: int) -> None:
+def play_elections(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Run concurrent campaigns while voters lose power and restart within the same election."""
-    world = ConsensusWorld(seed, members=5, faults=SLOW, settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=5, faults=SLOW, settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(60):
         for node in world.awake():
@@ -81,11 +86,12 @@ def play_elections(seed: int) -> None:
             node.start()
         world.run(rng.randint(0, 100 * MS))
     world.settle()
+    return world
 
 
-def play_snapshots(seed: int) -> None:
+def play_snapshots(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Partition a follower until it needs a snapshot, and deliver a duplicate of that snapshot much later."""
-    world = ConsensusWorld(seed, members=3, faults=Faults(duplicates=0.5, late=0.2), settings=SNAPSHOTS)
+    world = ConsensusWorld(seed, variant, members=3, faults=Faults(duplicates=0.5, late=0.2), settings=SNAPSHOTS)
     for _ in range(10):
         leader = leader_of(world)
         world.cut_between({world.rng.choice(sorted(set(world.nodes) - {leader.member}))}, {leader.member})
@@ -95,11 +101,12 @@ def play_snapshots(seed: int) -> None:
             if step == 50:  # The leader retains the missing entries for up to an election timeout.
                 world.heal()
     world.settle()
+    return world
 
 
-def play_reads(seed: int) -> None:
+def play_reads(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Pause a leader with heartbeat replies in flight, depose it, and read from it as soon as it resumes."""
-    world = ConsensusWorld(seed, members=3, faults=Faults(), settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=3, faults=Faults(), settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(10):
         world.run(rng.randint(200 * MS, 400 * MS))
@@ -119,11 +126,12 @@ def play_reads(seed: int) -> None:
                     node.receive(sender, message)
                 break
     world.settle()
+    return world
 
 
-def play_reads_of_new_leaders(seed: int) -> None:
+def play_reads_of_new_leaders(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Kill a leader right after a commit, and read from its successor the moment it is elected."""
-    world = ConsensusWorld(seed, members=3, faults=Faults(), settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=3, faults=Faults(), settings=ONE_BY_ONE)
     rng = world.rng
     for _ in range(20):
         leader = leader_of(world)
@@ -134,6 +142,7 @@ def play_reads_of_new_leaders(seed: int) -> None:
         world.run(rng.randint(0, 30 * MS))
         leader.start()
     world.settle()
+    return world
 
 
 def leader_of(world: ConsensusWorld, among: set[MemberId] | None = None) -> Node:
@@ -150,13 +159,13 @@ def leader_of(world: ConsensusWorld, among: set[MemberId] | None = None) -> Node
     return max(found, key=lambda node: node.engine.term)
 
 
-def play_figure_8(seed: int) -> None:
+def play_figure_8(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Reproduce figure 8 of the Raft paper with timed partitions: an old entry on a majority, and a leader without it.
 
     (a) S1 replicates an entry only to S2. (b) S5 is elected by S3 and S4 but replicates nothing. (c) S1 or S2 leads
     again, and S3 receives the old entry but nothing from the new term. (d) S5 leads again.
     """
-    world = ConsensusWorld(seed, members=5, faults=Faults(), settings=ONE_BY_ONE)
+    world = ConsensusWorld(seed, variant, members=5, faults=Faults(), settings=ONE_BY_ONE)
     near, fifth, _ = begin_figure_8(world)
     for node in near:
         node.crash(power=True)
@@ -167,6 +176,7 @@ def play_figure_8(seed: int) -> None:
     for node in near:
         node.start()
     world.settle()
+    return world
 
 
 def begin_figure_8(world: ConsensusWorld) -> tuple[list[Node], Node, Node]:

@@ -1,6 +1,6 @@
-"""Mutation tests: each mutant omits one Raft rule, and the simulation must detect it within a few seeds.
+"""Mutation tests: each mutant omits one rule, and the simulation must detect it within a few seeds.
 
-This shows that the invariant checks are effective. The mutants reproduce bugs from real systems.
+This shows that the invariant checks are effective. Many mutants reproduce bugs from real systems.
 """
 
 import re
@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulation.consensus.mutation_report import INVARIANTS, MUTANTS, PLAYS, Mutant, finding
 from tests.simulation.consensus.scenarios import Play
+from tests.simulation.consensus.variants import RAFT
 
 SEEDS = 20
 UNCHANGED_SEEDS = 8
@@ -25,9 +26,16 @@ def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> 
     """The first violation in the first failing seed must be the expected one."""
     mutant.install(monkeypatch)
     seeds = range(mutant.first, mutant.first + SEEDS)
-    found = next((text for seed in seeds if (text := finding(mutant.play, seed))), "nothing")
+    found = next((text for seed in seeds if (text := finding(mutant.play, seed, mutant.variant))), "nothing")
     assert found != "nothing"
     assert re.search(mutant.pattern, found), found
+
+
+@pytest.mark.parametrize(
+    "mutant", [one for one in MUTANTS.values() if one.variant != RAFT], ids=lambda one: one.install.__name__
+)
+def test_unmodified_paxos_passes_the_seed_that_detects_a_mutant(mutant: Mutant) -> None:
+    assert finding(mutant.play, mutant.first, mutant.variant) is None
 
 
 @pytest.mark.parametrize("invariant", INVARIANTS)

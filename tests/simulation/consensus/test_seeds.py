@@ -1,10 +1,14 @@
-"""Randomized Raft simulations: safety after every event under faults, then liveness once the faults stop."""
+"""Randomized simulations: safety after every event under faults, then liveness once the faults stop."""
 
 import os
+from collections import Counter
 
 import pytest
 
-from tests.simulation.traces import play_raft, play_seeds
+from tests.simulation.consensus.mutation_report import PAXOS_PLAYS
+from tests.simulation.consensus.scenarios import Play
+from tests.simulation.consensus.variants import draw_paxos
+from tests.simulation.traces import play_paxos, play_raft, play_seeds
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "100"))
@@ -23,9 +27,50 @@ ONCE = "configuration rolled back"  # Rare here. `play_overlapping_changes` trig
 
 
 @pytest.mark.timeout(300 + 5 * SEEDS)
-def test_random_runs_are_safe_and_make_progress() -> None:
+def test_raft_runs_are_safe_and_make_progress() -> None:
     """Finds event orderings that the unit tests miss."""
     marks = play_seeds(play_raft, range(FIRST, FIRST + SEEDS))
     if SEEDS >= 100:
         assert not {what: marks[what] for what in EXPECTED if marks[what] < 5}, "some events were rarely covered"
         assert marks[ONCE], ONCE
+
+
+EXPECTED_OF_PAXOS = (
+    "committed without a majority", "ballot taken without an election", "takeover requested",
+    "preferred leader took over", "elected during a change", "entries replaced by a copy", "voters changed by a copy",
+    "snapshot copied from a voter",
+)  # fmt: skip
+
+
+@pytest.mark.timeout(300 + 5 * SEEDS)
+def test_paxos_runs_are_safe_and_make_progress() -> None:
+    """Half of the seeds use flexible quorums."""
+    marks = play_seeds(play_paxos, range(FIRST, FIRST + SEEDS))
+    if SEEDS >= 100:
+        assert not [what for what in (*EXPECTED, *EXPECTED_OF_PAXOS) if not marks[what]], "some events were not covered"
+
+
+# What a scenario exists to bring about.
+PURPOSES = {
+    "play_links": ("writes with a hub",),
+    "play_changing_links": ("writes with a hub", "voters changed by a copy"),
+    "play_adoptions": ("log copied from a voter", "snapshot copied from a voter"),
+    "play_ballots": ("elected during a change", "ballot taken without an election"),
+    "play_lossy_leaders": ("entries replaced by a copy",),
+    "play_split_removal": ("configuration rolled back",),
+    "play_stale_candidate": ("voters changed by a copy",),
+    "play_lost_disks": ("rejoined with an empty disk",),
+    "play_handover": ("takeover requested", "preferred leader took over"),
+}
+
+
+@pytest.mark.timeout(300 + 5 * SEEDS)
+@pytest.mark.parametrize("play", PAXOS_PLAYS)
+def test_paxos_passes_directed_scenarios(play: Play) -> None:
+    """Raft's turn is in test_mutants.py."""
+    marks: Counter[str] = Counter()
+    for seed in range(FIRST, FIRST + max(SEEDS // 25, 1)):
+        print(f"seed {seed}: {draw_paxos(seed)}")  # Shown on a failure.
+        marks += play(seed, draw_paxos(seed)).marks
+    if SEEDS >= 100 and FIRST == 1:  # A few other seeds might not cover everything.
+        assert not [what for what in PURPOSES.get(play.__name__, ()) if not marks[what]]

@@ -1,8 +1,9 @@
-"""Deterministic simulation of a Raft group: the real engine and store, on faulty disks and a faulty network.
+"""Deterministic simulation of a Raft or Paxos group: the real engine and store, on faulty disks and a faulty network.
 
 `ConsensusWorld` is an event heap in simulated microseconds. All randomness comes from one generator, so a seed
 reproduces a run exactly. `Node` (node.py) is a member, `Operator` (operator.py) changes the membership, and `History`
-(history.py) checks the invariants. Use `ConsensusWorld.at` to add other actors.
+(history.py) checks the invariants. `Variant` (variants.py) selects the protocol and its quorums. Use
+`ConsensusWorld.at` to add other actors.
 
 Faults: lost, duplicated, delayed and reordered messages; one-way, two-way and partial partitions; process and machine
 crashes, also during writes; process pauses; clock drift and jumps; stalled, failing and lost disks; dropped
@@ -14,30 +15,34 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from jobrunner.consensus.core.engine import Engine
+from msgspec.structs import replace
+
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Member, first_entry
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.errors import Refused
 from jobrunner.ids import MemberId
-from jobrunner.raft.engine import RaftEngine
+from jobrunner.paxos import prepare
+from jobrunner.paxos.ballot_election import HANDOVER_TIMEOUTS
+from jobrunner.paxos.engine import PaxosEngine
 from tests.simulation.consensus.blank import BlankStart
 from tests.simulation.consensus.faults import MS, Faults, draw_settings
 from tests.simulation.consensus.history import Broken, History
 from tests.simulation.consensus.node import Node, key_of
 from tests.simulation.consensus.operator import Operator
+from tests.simulation.consensus.variants import RAFT, Variant
 
 
 class ConsensusWorld:
     """A simulated group with its network and faults. Call `play` to inject faults, then `settle` to recover."""
 
     node_class: type[Node] = Node
-    protocol: type[Engine] = RaftEngine
     answers_who_dials = True  # False simulates a bug: members can send only to peers in their own log.
 
     def __init__(
         self,
         seed: int,
+        variant: Variant = RAFT,
         *,
         members: int | None = None,
         faults: Faults | None = None,
@@ -45,10 +50,13 @@ class ConsensusWorld:
         blank: bool = False,
     ) -> None:
         """Create the group. With `blank`, members start without a directory and go through admission."""
-        self.seed = seed
+        self.seed, self.variant = seed, variant
         self.rng = Random(seed)
         self.faults = faults or Faults.draw(self.rng)
-        self.settings = settings or draw_settings(self.rng)
+        self.settings = replace(
+            settings or draw_settings(self.rng),
+            commit_quorum=variant.commit_quorum, preferred_leaders=variant.preferred_leaders,
+        )  # fmt: skip
         self.now_us = 0
         self.trace: list[str] = []
         self._events: list[tuple[int, int, Callable[[], None]]] = []
@@ -56,10 +64,10 @@ class ConsensusWorld:
         self._serial = 0
         self.marks: Counter[str] = Counter()  # Coverage counters for notable events.
         self._cut: set[tuple[MemberId, MemberId]] = set()  # (from, to)
-        count = members or self.rng.choice((1, 3, 3, 3, 5))
+        count = variant.voters or members or self.rng.choice((1, 3, 3, 3, 5))
         names = [MemberId(f"m{master_id}") for master_id in range(1, count + 1)]
         self.members = tuple(Member(name, master_id, f"host{master_id}:1") for master_id, name in enumerate(names, 1))
-        self.history = History(names, first_entry(self.members))
+        self.history = History(names, first_entry(self.members), variant, self.marks)
         self.nodes = {
             name: self.node_class(self, name, master_id, blank=blank) for master_id, name in enumerate(names, 1)
         }
@@ -192,6 +200,7 @@ class ConsensusWorld:
             (self.faults.changes, self.operator.change_something),
             (self.faults.wipes, self.operator.lose_a_disk),
             (proposals / 2, self._read_somewhere),
+            (self.faults.ballots, self._prepare_one),
         ]
 
         def repeat(rate: float, action: Callable[[], None]) -> None:
@@ -251,6 +260,19 @@ class ConsensusWorld:
             raise Broken(f"no progress within {bound_us // MS} ms without faults: {states}")
         self.history.check_logs([node.engine for node in self.nodes.values() if node.running])
 
+    def await_preferred_leader(self) -> None:
+        """After `settle`, require a preferred leader to lead, if one of them is a voter with a disk."""
+        voters = [self.nodes[name] for name in sorted(self.history.voters())]
+        preferred = [node for node in voters if node.master_id in self.settings.preferred_leaders and not node.wiped]
+
+        def leads() -> bool:
+            return any(node.leading_epoch for node in preferred)
+
+        if preferred and not leads():
+            if not self.run(2 * HANDOVER_TIMEOUTS * self.settings.election_ms * MS, leads):
+                raise Broken(f"none of the preferred leaders {self.settings.preferred_leaders} takes over")
+            self.mark("preferred leader took over")
+
     def propose_somewhere(self) -> None:
         self._serial += 1
         data = b"%d:" % self._serial + b"x" * self.rng.choice((0, 0, 10, 300))
@@ -286,6 +308,17 @@ class ConsensusWorld:
                     continue
                 self.mark("transfer requested")
                 node.pump()
+
+    def _prepare_one(self) -> None:
+        self.take_ballot(self.rng.choice(list(self.nodes.values())))
+
+    def take_ballot(self, node: Node) -> None:
+        """Let a member prepare its next ballot. Safety must not depend on ballot leader election."""
+        if node in self.awake() and isinstance(node.engine, PaxosEngine) and node.engine.can_promise:
+            node.engine.become_follower(None)
+            prepare.start(node.engine, node.engine.term + 1, tuple(self.nodes))
+            self.mark("ballot taken without an election")
+            node.pump()
 
     def _fail_syncs_of_one(self) -> None:
         self.rng.choice(list(self.nodes.values())).disk.fail_syncs = True  # Until the process dies from it.
@@ -333,7 +366,7 @@ class ConsensusWorld:
         self.at(self.rng.randint(1, 500 * MS), self._cut.clear)
 
     def _cut_single_links(self, names: list[MemberId]) -> None:
-        """Create a partial partition. Raft does not relay messages through third members."""
+        """Create a partial partition. Neither protocol relays messages through third members."""
         pairs = [(a, b) for a in names for b in names if a < b]
         one_way = self.rng.random() < 0.3
         for one, other in self.rng.sample(pairs, self.rng.randint(1, len(pairs))):
