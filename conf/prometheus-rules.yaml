@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The cluster has no leader
-          description: No job can make progress. Restart the masters that are down to restore a majority.
+          description: No job can make progress. Restart the masters that are down to restore an election quorum.
 
       - alert: JobrunnerMasterBehind
         expr: >-

@@ -11,7 +11,7 @@
 `jobrunner run wordcount.py books/ --output out` runs this job locally, with its own masters and worker.
 `job.run(input="books/", output="out")` does the same from Python. `Client` submits jobs to a running cluster.
 
-    cli ► api ► planner ► [ masters: one Raft log ] ► workers ► shuffle ► commit ► output
+    cli ► api ► planner ► [ masters: one shared log ] ► workers ► shuffle ► commit ► output
 
 Public names are imported lazily, so `import jobrunner` is fast.
 """

@@ -77,7 +77,7 @@ class ClusterConnection:
         return self.run(self._fetch(path, bytes_max, timeout_s))
 
     def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None:
-        """Store a large blob on a majority of the masters. Raises Unavailable, Refused or Denied."""
+        """Store a large blob on a commit quorum of the masters. Raises Unavailable, Refused or Denied."""
 
         async def upload() -> None:
             await (await self._connected()).upload_blob(blob, file, size)

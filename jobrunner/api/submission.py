@@ -654,7 +654,7 @@ def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
 
 
 def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
-    """Store the blobs that bypass the log on a majority of the masters."""
+    """Store the blobs that bypass the log on a commit quorum of the masters."""
     for large in built.submit.large_blobs:
         from jobrunner.rpc.transfer import BlobId  # Imports aiohttp, which is slow.
 

@@ -90,7 +90,7 @@ def _up_on_ray(home: Path, address: str, settings: "Settings", slots: int | None
 @cluster.command("status")
 @takes_cluster
 def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
-    """Show masters, workers and job counts.
+    """Show masters, quorums, workers and job counts.
 
     \b
     Examples:
@@ -164,6 +164,9 @@ def init(
     Nothing is started. Copy DIR, and the certificates named in the settings, to the same path on every machine. Then
     run `jobrunner master` and `jobrunner worker` under systemd or another service manager.
 
+    Prints the masters' quorums and the failures that they survive. `cluster.consensus` and `cluster.commit_quorum`
+    cannot be changed later.
+
     \b
     Example:
       jobrunner cluster init /etc/jobrunner --config my.toml --address a:7100 --address b:7100 --address c:7100
@@ -171,7 +174,10 @@ def init(
       jobrunner worker --config /etc/jobrunner/cluster.toml --host a
     """
     from jobrunner.api.client import parse_addresses
+    from jobrunner.cli.present import consensus_text
     from jobrunner.cluster.directory import create_cluster_dir
+    from jobrunner.master.config import consensus_info
+    from jobrunner.protocol.cluster import consensus_view
 
     parsed = parse_addresses(addresses)
     if len(set(parsed)) < len(parsed):
@@ -180,6 +186,7 @@ def init(
     if slots is not None and slots < 1:
         raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
     made = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
+    print(consensus_text(consensus_view(consensus_info(settings.cluster, len(parsed)))), file=sys.stderr)
     print(f"cluster {made.cluster_id}: copy {directory} to its machines, and start its daemons there", file=sys.stderr)
 
 

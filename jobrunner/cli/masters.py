@@ -24,7 +24,7 @@ masters = typer.Typer(
     "Choosing a command:\n"
     "  a master's process died                jobrunner cluster up\n"
     "  a master's disk is lost                jobrunner masters add --replace N\n"
-    "  a majority is permanently lost         jobrunner masters recover\n"
+    "  a quorum is permanently lost           jobrunner masters recover\n"
     "  all are lost; you have a backup        jobrunner masters restore FILE --dir NEW",
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -140,6 +140,8 @@ def restore(
     Unfinished jobs are listed. They resume and rerun their map tasks. Check any that use `--if-exists replace`: they
     also replace output written after the backup. Lock holders lose their locks, and ephemeral keys are deleted.
 
+    The new cluster keeps the consensus protocol and the commit quorum, unless --set or --config changes them.
+
     Use --address for masters on several machines. Copy DIR to each machine, replacing the old cluster's files, and
     start the daemons as usual.
 
@@ -187,11 +189,11 @@ def recover(
     yes: Annotated[bool, typer.Option("--yes", help="Proceed, accepting possible data loss.")] = False,
     as_json: JsonOpt = False,
 ) -> None:
-    """Recover from permanently losing most masters.
+    """Recover from permanently losing a quorum of masters.
 
     Creates new masters from the longest surviving log. Without --yes, only reports what may be lost.
 
-    If the masters' disks are intact, use `jobrunner cluster up` instead. If a majority is still running, use `jobrunner
+    If the masters' disks are intact, use `jobrunner cluster up` instead. If there is still a leader, use `jobrunner
     masters add --replace N`, which loses nothing.
 
     The old directories are kept as master-N.old-M. The new masters reject any old master that comes back.
@@ -349,8 +351,8 @@ def add(
 ) -> None:
     """Add a master or replace a lost one, without downtime.
 
-    The new master starts on this machine and replicates the log from the others. A majority of the masters must be
-    running; otherwise see `jobrunner masters recover`.
+    The new master starts on this machine and replicates the log from the others. The masters must have a leader;
+    otherwise see `jobrunner masters recover`.
 
     If the command is interrupted, run it again. Use an odd number of masters: four tolerate only one failure, the same
     as three. A replaced master's directory is kept as master-N.old-M.
@@ -383,7 +385,7 @@ def remove(
 ) -> None:
     """Permanently remove a master and stop its process.
 
-    A majority of the remaining masters must be running. The directory is kept as master-N.old-M, but the master cannot
+    A quorum of the remaining masters must be running. The directory is kept as master-N.old-M, but the master cannot
     rejoin.
 
     \b

@@ -23,7 +23,7 @@ from jobrunner.protocol.client import (
     phases_of,
     without_phases,
 )
-from jobrunner.protocol.cluster import age_s, cluster_view, locks_view, mode_of
+from jobrunner.protocol.cluster import ConsensusView, age_s, cluster_view, locks_view, mode_of
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, JobSkew, Priority
 from jobrunner.spec.stage_counters import stage_totals
@@ -279,11 +279,35 @@ def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
         [
             f"cluster {info.cluster_id}: {leader} (epoch {info.epoch})",
             masters_text(info),
+            consensus_text(cluster_view(info).consensus),
             workers_text(info),
             f"jobs: {jobs}",
             *(ray_lines(ray) if ray is not None else []),
         ]
     )
+
+
+def consensus_text(view: ConsensusView) -> str:
+    """Describe the protocol, the quorums and the failures that they survive."""
+    head = f"consensus: {view.protocol}"
+    if view.preferred_leaders:
+        head += f", preferred leaders {', '.join(map(str, view.preferred_leaders))}"
+    commit, election = view.commit_quorum, view.election_quorum
+    if view.voters == 1:
+        return f"{head}; a single master, so the cluster stops while it is down, and its disk has the only copy"
+    return "\n".join(
+        [
+            f"{head}; commit quorum {commit} and election quorum {election} of {view.voters} masters",
+            f"  writes continue while the leader reaches {_counted(commit - 1, 'other master')}: "
+            f"{_counted(view.follower_failures_max, 'follower')} may be down",
+            f"  a new leader needs {election} masters: {view.failures_max} may be down, counting the old leader",
+            f"  no acknowledged write is lost with {_counted(view.lost_disks_max, 'lost disk')}",
+        ]
+    )
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def masters_text(info: ClusterInfo) -> str:

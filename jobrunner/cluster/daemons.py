@@ -107,6 +107,7 @@ def _master_config(directory: ClusterDir, master_id: int) -> "MasterConfig":
 
     settings = directory.settings()
     ui_address(settings.web)  # Validate before anything starts; raises SpecError.
+    directory.check_rules(settings)
     return MasterConfig(
         directory.cluster_id,
         directory.token,
@@ -207,6 +208,7 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
                 create_cluster_dir(path, settings, workers=0, slots=0)
     environ = {name: value for name, value in os.environ.items() if name == "JOBRUNNER_CLUSTER__BIND"}
     settings = override_section(ClusterDir.read(path).settings(), "cluster", {"bind": bind}, environ)
+    ClusterDir.read(path).check_rules(settings)  # Before a member directory is created or set aside.
     if (init or join) and not _make_member(path, master_id, settings, join=join):
         return 0
     directory = ClusterDir.read(path)

@@ -20,13 +20,16 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.consensus.core.interfaces import Rules
 from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.core.quorums import Quorums, quorums_of
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.files import write_atomically
 from jobrunner.host import default_slots, is_loopback, ui_address
 from jobrunner.ids import MemberId
+from jobrunner.master.config import check_new_group, check_same_rules
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
@@ -90,7 +93,7 @@ class RayClusterRef(msgspec.Struct):
     is_detached: bool = True  # The actors outlive the driver that created them.
 
 
-class ClusterFile(msgspec.Struct):
+class ClusterFile(msgspec.Struct, omit_defaults=True):
     """The content of cluster.json."""
 
     cluster_id: str
@@ -99,6 +102,25 @@ class ClusterFile(msgspec.Struct):
     workers: list[Daemon]
     slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
     ray: RayClusterRef | None = None  # None if the cluster does not run on Ray.
+    consensus: str = "raft"  # This field and the next never change.
+    commit_quorum: int = 0
+
+    @classmethod
+    def new(
+        cls, settings: Settings, masters: list[Daemon], *, slots: int, hash_seed: int | None = None
+    ) -> "ClusterFile":
+        """Return the file of a new cluster, with a random id and no workers."""
+        seed = random.SystemRandom().randrange(1, 1 << 32) if hash_seed is None else hash_seed
+        section = settings.cluster
+        return cls(uuid.uuid4().hex, seed, masters, [], slots, None, section.consensus, section.commit_quorum)
+
+    @property
+    def rules(self) -> Rules:
+        return Rules(self.consensus, self.commit_quorum)
+
+    def quorums(self, masters: int) -> Quorums:
+        """Return the quorums that this cluster has with so many voting masters."""
+        return quorums_of(masters, self.commit_quorum)
 
 
 class ClusterDir(msgspec.Struct, frozen=True):
@@ -150,6 +172,10 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
     def settings(self) -> Settings:
         return read_settings(self.path / SETTINGS_FILE)
+
+    def check_rules(self, settings: Settings) -> None:
+        """Raise SpecError if `settings` name another consensus protocol or commit quorum than this cluster's."""
+        check_same_rules(settings.cluster, self.file.rules, self.path / CLUSTER_FILE)
 
     def worker_slots(self, settings: Settings) -> int:
         """Return the slot count for a worker on this machine with `settings`."""
@@ -222,7 +248,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         daemon = self.master(master_id)
         init_store(
             str(directory), cluster_id=self.cluster_id, member=MemberId(daemon.member), master_id=master_id,
-            members=() if daemon.joins else self.first_members(), snapshot=begin,
+            members=() if daemon.joins else self.first_members(), snapshot=begin, rules=self.file.rules,
         )  # fmt: skip
 
     # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing
@@ -277,6 +303,7 @@ def create_cluster_dir(
     on `cluster.host`. `begin` is called before cluster.json is written, so no cluster exists if it fails. `slots`
     overrides `worker.slots`; if it is 0, each worker decides at startup.
     """
+    check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
     own = ["lock", SETTINGS_FILE, TOKEN_FILE]
     if (certificates := Path(settings.cluster.tls_ca).parent).parent == path.absolute():
         own.append(certificates.name)
@@ -296,8 +323,7 @@ def create_cluster_dir(
     masters = [
         Daemon(n, address, _argv("master", path, n), member=uuid.uuid4().hex) for n, address in enumerate(addresses)
     ]
-    seed = random.SystemRandom().randrange(1, 1 << 32) if hash_seed is None else hash_seed
-    file = ClusterFile(uuid.uuid4().hex, seed, masters, [], slots)
+    file = ClusterFile.new(settings, masters, slots=slots, hash_seed=hash_seed)
     directory = ClusterDir(path, file, secrets.token_hex(32))
     for port in ports:
         add_worker(directory, port=port)

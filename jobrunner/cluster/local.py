@@ -44,9 +44,9 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
     """Start a cluster, or its missing daemons, and return once it accepts jobs.
 
     An existing cluster keeps its masters, settings and slots, but gains workers if `workers` is larger. Raises
-    SpecError (bad directory or port) or Unavailable (no leader in time) with the reason from the logs, after stopping
-    the daemons that this call started. If only workers or a minority of masters fail to start, the others keep running
-    and the error notes this.
+    SpecError (bad directory, port or consensus settings) or Unavailable (no leader in time) with the reason from the
+    logs, after stopping the daemons that this call started. If the cluster accepts jobs although some daemons fail to
+    start, the others keep running and the error notes this.
     """
     refuse_during_import()
     directory = directory.absolute()
@@ -54,6 +54,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
             cluster.check_original()
+            cluster.check_rules(settings)
             mark_kept(directory)  # It may belong to a killed run whose job now resumes.
             _add_workers(cluster, workers)
         else:
@@ -190,7 +191,7 @@ def wait_accepting(cluster: ClusterDir, *, workers: int = 0) -> list[JobrunnerEr
     """Wait until there is a leader, all daemons have joined, and at least `workers` workers are live.
 
     Return an error for each daemon that exited or did not join in time while the cluster still accepts jobs. Raise if
-    no leader is elected in time or a majority of the masters has exited.
+    no leader is elected in time, or if too many masters have exited.
     """
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     waiting = _wait_accepting(cluster, timeout_s, workers)
@@ -225,6 +226,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
                 info = await masters.call(GetCluster(), deadline_s=1.0)
             except Unavailable:
                 missing = None
+                _start_problems(cluster, has_leader=False)
                 continue
             assert isinstance(info, ClusterInfo)
             missing = _missing(cluster, info, workers)
@@ -258,10 +260,11 @@ def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
     return missing
 
 
-def _start_problems(cluster: ClusterDir) -> list[JobrunnerError]:
-    """Return an error for each daemon that exited during startup. Raise if no majority of masters remains."""
+def _start_problems(cluster: ClusterDir, *, has_leader: bool = True) -> list[JobrunnerError]:
+    """Return an error for each daemon that exited during startup. Raise if no quorum of masters remains."""
     masters = [error for one in cluster.file.masters if (error := start_error(cluster, "master", one))]
-    if masters and 2 * len(masters) >= len(cluster.file.masters):
+    quorums = cluster.file.quorums(len(cluster.file.masters))
+    if masters and len(cluster.file.masters) - len(masters) < (quorums.commit if has_leader else quorums.election):
         raise masters[0]
     return masters + [error for one in cluster.file.workers if (error := start_error(cluster, "worker", one))]
 

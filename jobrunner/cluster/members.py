@@ -153,6 +153,7 @@ def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) ->
 def _read_original(directory: Path) -> ClusterDir:
     cluster = ClusterDir.read(directory)
     cluster.check_original()
+    cluster.check_rules(cluster.settings())
     return cluster
 
 

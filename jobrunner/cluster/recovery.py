@@ -5,7 +5,7 @@
     Recovery.make_new_group  the best log ─► new masters in the same directory
 
 A new group has a new cluster id and new members, so it rejects any old master that comes back. All new masters start
-from the same snapshot, so any majority of them can form the group.
+from the same snapshot, so any election quorum of them can form the group.
 """
 
 import asyncio
@@ -74,6 +74,7 @@ class Recovery:
         _check_unreachable(cluster)
         cluster.settle()
         self.settings = cluster.settings()
+        cluster.check_rules(self.settings)
         self.masters = [_examine(cluster, daemon.id) for daemon in cluster.file.masters]
         usable = [one for one in self.masters if not one.problem]
         if not usable:
@@ -91,9 +92,9 @@ class Recovery:
 
     @property
     def has_quorum(self) -> bool:
-        """True if no acknowledged write can be missing: a majority survives and would elect the best log."""
+        """True if no acknowledged write can be missing: an election quorum survives, and the best log is its latest."""
         left = self._voters_left()
-        return 2 * len(left) > len(self.best_log.voters) and all(one.order <= self.best_log.order for one in left)
+        return len(left) >= self.best_log.election_quorum and all(one.order <= self.best_log.order for one in left)
 
     def _voters_left(self) -> list[LogSummary]:
         """Return the logs of the surviving voters.
@@ -262,7 +263,7 @@ def _check_unreachable(cluster: ClusterDir) -> None:
     for daemon in cluster.file.masters:
         if daemon.member in running:
             raise SpecError(
-                f"master {daemon.id} runs at {daemon.address}. If a majority of the masters runs, replace the others "
+                f"master {daemon.id} runs at {daemon.address}. If the masters have a leader, replace the others "
                 "(jobrunner masters add --replace N). If not, stop this master first"
             )
 

@@ -1,6 +1,6 @@
 """The masters: a replicated state machine for jobs, workers and locks, and the server process that hosts it.
 
-    request ─► command ─► Raft log ─► state_machine.apply_entry, on every master ─► MasterState
+    request ─► command ─► the log ──► state_machine.apply_entry, on every master ─► MasterState
                   ▲                                                                      │
                   └──────────── controller.tick, only on the leader ◄────────────────────┘
                                         └─► instructions to workers
@@ -10,7 +10,7 @@
     scheduling/   scheduling policy: fair sharing, locality, preemption, speculation
     leader/       the control loop: leases, reconciliation, proposals
     views/        read-only views of the state for status requests
-    group/        membership, bootstrap, backups and corruption checks of the Raft group
+    group/        membership, bootstrap, backups and corruption checks of the group
     service/      the server process, request validation and handlers
     config.py     the configuration of one master
 

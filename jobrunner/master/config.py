@@ -1,14 +1,21 @@
 """The configuration of one master process, as provided by its launcher."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.interfaces import ConsensusSettings, Rules
+from jobrunner.consensus.core.quorums import majority, quorums_of
+from jobrunner.errors import SpecError
 from jobrunner.ids import MemberId
-from jobrunner.spec.settings import Settings
+from jobrunner.spec.settings import ClusterSection, Settings
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.client import ConsensusInfo
 
 _SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_chunk_bytes")
+_OF_CLUSTER = ("commit_quorum", "preferred_leaders")  # The other consensus settings are in [raft].
 _AROUND_BYTES = 1024  # Size of a consensus message, excluding its entries or snapshot chunk.
 
 
@@ -36,6 +43,58 @@ def consensus_settings(settings: Settings) -> ConsensusSettings:
     An oversized message would crash every leader in turn.
     """
     section, most = settings.raft, settings.limits.frame_bytes_max - _AROUND_BYTES
-    values = {name: getattr(section, name) for name in ConsensusSettings.__struct_fields__ if hasattr(section, name)}
+    values = {name: getattr(section, name) for name in ConsensusSettings.__struct_fields__ if name not in _OF_CLUSTER}
     values |= {name: min(values[name], most) for name in _SENT}
-    return ConsensusSettings(**values)
+    return ConsensusSettings(
+        **values, commit_quorum=settings.cluster.commit_quorum, preferred_leaders=preferred_leaders(settings.cluster)
+    )
+
+
+def consensus_info(section: ClusterSection, voters: int) -> "ConsensusInfo":
+    """Return the protocol and the quorums of a group with this many voters."""
+    from jobrunner.protocol.client import ConsensusInfo  # Lazy: workers and launchers import this module.
+
+    quorums = quorums_of(voters, section.commit_quorum)
+    return ConsensusInfo(section.consensus, voters, quorums.commit, quorums.election, list(preferred_leaders(section)))
+
+
+def preferred_leaders(section: ClusterSection) -> tuple[int, ...]:
+    """Parse `cluster.preferred_leaders`. Raises SpecError."""
+    words = section.preferred_leaders.replace(",", " ").split()
+    found = f"cluster.preferred_leaders: found {section.preferred_leaders!r}"
+    if not all(word.isdecimal() and len(word) < 10 for word in words):
+        raise SpecError(f"{found}, allowed: master ids separated by commas, such as 0,1")
+    if words and section.consensus != "paxos":
+        raise SpecError(f"{found}, allowed: nothing, unless cluster.consensus is paxos")
+    return tuple(dict.fromkeys(map(int, words)))
+
+
+def check_new_group(section: ClusterSection, masters: int) -> None:
+    """Raise SpecError if the consensus settings are unsafe or meaningless for a new group of `masters`."""
+    size, most = section.commit_quorum, majority(masters)
+    found = f"cluster.commit_quorum: found {size}, allowed: 0 (a majority)"
+    if size and section.consensus != "paxos":
+        raise SpecError(f"{found}, unless cluster.consensus is paxos")
+    if size == 1:  # Even with one master, since more may be added.
+        raise SpecError(f"{found} or at least 2: with 1, a single lost disk would lose acknowledged writes")
+    if size > most:
+        raise SpecError(f"{found} or at most {most}, which is a majority of {masters}")
+    if any(master_id >= masters for master_id in preferred_leaders(section)):
+        ids = ", ".join(map(str, range(masters)))
+        raise SpecError(
+            f"cluster.preferred_leaders: found {section.preferred_leaders!r}, allowed: {ids} (masters of this cluster)"
+        )
+
+
+def check_same_rules(section: ClusterSection, recorded: Rules, record: Path) -> None:
+    """Raise SpecError if the settings contradict the rules in the file `record`, or are meaningless with them."""
+    for key, found, fixed in (
+        ("consensus", section.consensus, recorded.protocol),
+        ("commit_quorum", section.commit_quorum, recorded.commit_quorum),
+    ):
+        if found != fixed:
+            raise SpecError(
+                f"cluster.{key}: found {found}, allowed: {fixed}, as recorded in {record} when the cluster was "
+                "created; to change it, restore a backup into a new cluster (jobrunner masters restore)"
+            )
+    preferred_leaders(section)

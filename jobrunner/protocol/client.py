@@ -547,13 +547,28 @@ class GetCluster(Message, frozen=True):
     stale: bool = False
 
 
-class ClusterInfo(Message, frozen=True):
+class ConsensusInfo(Value, frozen=True):
+    protocol: str
+    voters: int
+    commit_quorum: int
+    election_quorum: int
+    preferred_leaders: list[int]
+
+
+def implied_consensus(masters: list[MasterInfo]) -> ConsensusInfo:
+    """Return the meaning of a ClusterInfo without `consensus`: Raft, in which all masters but the learners vote."""
+    voters = sum(master.role != "learner" for master in masters)
+    return ConsensusInfo("raft", voters, voters // 2 + 1, voters // 2 + 1, [])
+
+
+class ClusterInfo(Message, frozen=True, omit_defaults=True):
     cluster_id: str
     leader: int | None
     epoch: int
     masters: list[MasterInfo]
     workers: list[WorkerInfo]
     jobs: dict[str, int]
+    consensus: ConsensusInfo | None = None  # Omitted if it is implied, because older clients reject the field.
 
 
 class GetMember(Message, frozen=True):

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from jobrunner.clock import rfc3339
-from jobrunner.protocol.client import ClusterEventLog, ClusterInfo
+from jobrunner.protocol.client import ClusterEventLog, ClusterInfo, ConsensusInfo, implied_consensus
 from jobrunner.protocol.locks import LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import Message, Value
 from jobrunner.protocol.views import DEPRECATED, Time, View
@@ -65,7 +65,7 @@ class MasterMember(Value, frozen=True):
     id: int
     member: str
     address: str
-    votes: bool  # False for a learner, which replicates the log but does not count toward a majority.
+    votes: bool  # False for a learner, which replicates the log but does not count toward a quorum.
 
 
 class GetMasters(Message, frozen=True):
@@ -153,6 +153,30 @@ class WorkerView(View, frozen=True):
     load: LoadView | None
 
 
+class ConsensusView(View, frozen=True):
+    """The masters' consensus protocol (raft or paxos), its quorums among the voters, and the failures they survive.
+
+    Writes continue if `follower_failures_max` masters other than the leader fail. A new leader is elected if any
+    `failures_max` masters fail. No acknowledged write is lost with `lost_disks_max` lost disks.
+    """
+
+    protocol: str
+    voters: int
+    commit_quorum: int
+    election_quorum: int
+    preferred_leaders: list[int]
+    failures_max: int
+    follower_failures_max: int
+    lost_disks_max: int
+
+
+def consensus_view(info: ConsensusInfo) -> ConsensusView:
+    return ConsensusView(
+        **msgspec.structs.asdict(info), failures_max=max(0, info.voters - info.election_quorum),
+        follower_failures_max=max(0, info.voters - info.commit_quorum), lost_disks_max=info.commit_quorum - 1,
+    )  # fmt: skip
+
+
 class ClusterView(View, frozen=True):
     """The cluster. `leader` is the leader's master id, or null. `jobs` counts jobs by state."""
 
@@ -162,10 +186,12 @@ class ClusterView(View, frozen=True):
     masters: list[MasterView]
     workers: list[WorkerView]
     jobs: dict[str, int]
+    consensus: ConsensusView
 
 
 def cluster_view(info: ClusterInfo) -> ClusterView:
-    return msgspec.convert(info, ClusterView, from_attributes=True)
+    consensus = consensus_view(info.consensus or implied_consensus(info.masters))
+    return msgspec.convert(msgspec.structs.asdict(info) | {"consensus": consensus}, ClusterView, from_attributes=True)
 
 
 class ClusterEventView(View, frozen=True):

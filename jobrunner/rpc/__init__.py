@@ -13,6 +13,6 @@
 aiohttp serves the port and implements the WebSocket. A frame is a msgpack array of envelopes (`channel.py`). An
 envelope's body is one msgpack value, which the handler decodes.
 
-This package must not depend on message contents such as jobs, workers or Raft. Only a connection's own writer task
+This package must not depend on message contents such as jobs, workers or logs. Only a connection's own writer task
 blocks on a slow peer. Each connection's queue has a byte limit and rejects messages when full.
 """

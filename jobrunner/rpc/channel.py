@@ -40,6 +40,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
     name: str  # Display name, such as "worker-2".
     expects: str = ""  # The expected server identity, or "" for any.
     address: str = ""  # A calling master's listen address, for servers that do not know it yet.
+    consensus: tuple[str, int] = ("raft", 0)  # The caller's protocol and commit quorum. Checked only for masters.
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):

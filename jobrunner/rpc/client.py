@@ -362,7 +362,7 @@ class MasterClient:
         await download(self.session, addresses, blob, path, bytes_max=bytes_max, is_durable=False)
 
     async def upload_blob(self, blob: BlobId, file: BinaryIO, size: int) -> None:
-        """Store a large blob on a majority of the masters, through any one of them.
+        """Store a large blob on a commit quorum of the masters, through any one of them.
 
         Raises Refused if all masters refuse it, and Unavailable limits.connect_timeout_ms after the first failure.
         """

@@ -366,7 +366,7 @@ class Connection:
     def _flush(self) -> None:
         """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame.
 
-        A master sends Raft messages and responses just before it blocks on fsync, so they cannot wait for the writer.
+        A master sends log entries and responses just before it blocks on fsync, so they cannot wait for the writer.
         """
         if self._wake is None or self._wake.done():
             return  # The writer is busy and will pick up the rest.

@@ -125,7 +125,8 @@ async def connect(
     Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
     """
     own_session = new_session(cluster_token, certificates_of(settings.cluster)) if session is None else None
-    hello = Hello(PROTOCOL, cluster_id, role, identity, name, expects, reached_at)
+    consensus = settings.cluster.consensus, settings.cluster.commit_quorum
+    hello = Hello(PROTOCOL, cluster_id, role, identity, name, expects, reached_at, consensus)
     wire: Wire | None = None
     try:
         async with asyncio.timeout(timeout_s):

@@ -227,6 +227,12 @@ class RpcServer:
             return f"a {hello.role} needs its directory's uuid (32 hex digits), not {hello.identity!r}"
         if hello.expects and hello.expects != own.identity:
             return f"this is {own.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
+        # The protocols share their replication messages, so a master would follow a leader elected under other rules.
+        consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
+        if hello.role in ("master", "bulk") and hello.consensus != consensus:
+            return (
+                f"cluster.consensus and cluster.commit_quorum are {consensus} here, but {hello.consensus} at the caller"
+            )
         return ""
 
 

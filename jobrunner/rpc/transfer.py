@@ -32,7 +32,7 @@ DIRECTORY = "blobs"  # In a master's directory.
 STALL_S = 30.0  # Timeout for one chunk.
 
 _CHUNK_BYTES = 1 << 19
-_SYNC_BYTES = 16 << 20  # Syncing the Raft log can wait for other files' dirty pages, so keep those few.
+_SYNC_BYTES = 16 << 20  # Syncing a master's log can wait for other files' dirty pages, so keep those few.
 
 
 class BlobId(msgspec.Struct, frozen=True):

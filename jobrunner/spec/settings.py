@@ -30,6 +30,21 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ClusterSection(Section, frozen=True):
     masters: Annotated[int, about("number of masters; 3 tolerate one failure, 5 tolerate two", ge=1, le=7)] = 3
     workers: Annotated[int, about("worker agents that `cluster up` starts", ge=0, le=1000)] = 2
+    consensus: Annotated[
+        Literal["raft", "paxos"],
+        about("the masters' consensus protocol, fixed when the cluster is created; [raft] applies to both"),
+    ] = "raft"
+    commit_quorum: Annotated[
+        int,
+        about(
+            "with paxos, the masters that must store a write, from 2 to a majority; the election quorum grows as it "
+            "shrinks; fixed when the cluster is created; 0: a majority",
+            ge=0,
+        ),
+    ] = 0
+    preferred_leaders: Annotated[
+        str, about('with paxos, the ids of the masters that lead whenever they can, such as "0,1"; empty: any master')
+    ] = ""
     host: Annotated[str, about("address that daemons bind and advertise; non-loopback addresses require TLS")] = (
         "127.0.0.1"
     )
@@ -48,6 +63,8 @@ class ClusterSection(Section, frozen=True):
 
 
 class RaftSection(Section, frozen=True):
+    """Timeouts and sizes of the replicated log, with either protocol."""
+
     heartbeat_ms: Annotated[int, about("interval of the leader's heartbeats", unit="ms", ge=5)] = 50
     election_ms: Annotated[int, about("election timeout, randomized between this and twice this", unit="ms", ge=50)] = (
         500

@@ -1,4 +1,4 @@
-"""Large blobs as their producers and consumers see them: job data that is too large for the Raft log.
+"""Large blobs as their producers and consumers see them: job data that is too large for the masters' log.
 
     submitter: Spool, a temporary file ──► the masters' disks ──► worker-N/blobs/<hash> ──► open_blob()
 

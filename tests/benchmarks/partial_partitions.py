@@ -35,6 +35,7 @@ from jobrunner import Client
 from jobrunner.cluster.directory import ClusterDir
 
 ROOT = Path(__file__).parents[2]
+CASES = ("chained links", "quorum loss", "constrained election")
 WATCH_S = 8.0  # Observation period after the cut.
 STANDS_STILL_S = 20.0  # The extended period, if writes have not resumed by then.
 BEHIND_S = 0.2  # How long the hub is cut off from the leader before a constrained election.
@@ -100,7 +101,7 @@ class Service:
 # --- jobrunner -------------------------------------------------------------------------------------------------------
 
 
-def start_jobrunner(tree: Path) -> Callable[[Path, int], list[list[str]]]:
+def start_jobrunner(tree: Path, *options: str) -> Callable[[Path, int], list[list[str]]]:
     command = ["env", f"PYTHONPATH={tree}", sys.executable, "-m", "jobrunner"]
 
     def start(directory: Path, servers: int) -> list[list[str]]:
@@ -108,7 +109,7 @@ def start_jobrunner(tree: Path) -> Callable[[Path, int], list[list[str]]]:
         certificates = [*command, "cluster", "certificates", str(directory / "tls")]
         settings = directory / "tls.toml"
         settings.write_bytes(subprocess.run(certificates, cwd="/", check=True, stdout=subprocess.PIPE).stdout)
-        init = [*command, "cluster", "init", str(directory / "c"), "--config", str(settings), *addresses]
+        init = [*command, "cluster", "init", str(directory / "c"), "--config", str(settings), *addresses, *options]
         subprocess.run(init, cwd="/", check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         config = str(directory / "c" / "cluster.toml")
         return [[*command, "master", "--config", config, "--id", str(one), "--init"] for one in range(servers)]
@@ -289,7 +290,9 @@ def wait_for_leader(service: Service, directory: Path, servers: int) -> int:
     raise SystemExit(f"{service.name}: no leader; see {directory}")
 
 
-def measure(service: Service, case: str, chance: random.Random, base: Path) -> tuple[float, float]:
+def measure(
+    service: Service, case: str, chance: random.Random, base: Path | None, watch_s: float = WATCH_S
+) -> tuple[float, float]:
     """Return the longest gap over all writers and for any one writer. STANDS_STILL_S means no recovery."""
     servers = 3 if case == "chained links" else 5
     directory = Path(tempfile.mkdtemp(dir=base))
@@ -311,10 +314,10 @@ def measure(service: Service, case: str, chance: random.Random, base: Path) -> t
             time.sleep(BEHIND_S)
         cut_at = time.monotonic()
         cut(cuts)
-        time.sleep(WATCH_S)
-        end = cut_at + WATCH_S
-        if writers.longest_gap(cut_at, end) >= WATCH_S / 2:
-            time.sleep(STANDS_STILL_S - WATCH_S)
+        time.sleep(watch_s)
+        end = cut_at + watch_s
+        if writers.longest_gap(cut_at, end) >= watch_s / 2:
+            time.sleep(STANDS_STILL_S - watch_s)
             end = cut_at + STANDS_STILL_S
         found = writers.longest_gap(cut_at, end), writers.longest_of_one(cut_at, end)
     shutil.rmtree(directory, ignore_errors=True)
@@ -334,7 +337,7 @@ def main() -> int:
         start = start_jobrunner(options.before.resolve())
         services.insert(1, Service("jobrunner before", start, jobrunner_leader, jobrunner_put))
     services = [service for service in services if options.only in service.name]
-    cases = [case for case in ("chained links", "quorum loss", "constrained election") if options.case in case]
+    cases = [case for case in CASES if options.case in case]
     found: dict[tuple[str, str], list[tuple[float, float]]] = {}
     for number in range(options.rounds):
         for case in cases:

@@ -74,8 +74,8 @@ def run_warm_jobs(source: Path, output: Path) -> Figures:
         return {"time": median_s, "cpu": (cpu_s(cluster) - before_s) / _JOBS}
 
 
-def run_lock_writes() -> Figures:
-    """Measure the version that this process has imported."""
+def run_lock_writes(settings: dict[str, str]) -> Figures:
+    """Measure the version that this process has imported. `memory` is the masters' resident size in bytes."""
 
     async def lock_repeatedly(client: AsyncClient, name: str, pairs: int) -> None:
         lock = client.lock(name, ttl=60)
@@ -93,9 +93,9 @@ def run_lock_writes() -> Figures:
                 thousands = 2 * clients * pairs / 1000
                 figures[f"time/{clients}"] = (time.perf_counter() - began) / thousands
                 figures[f"CPU/{clients}"] = (cpu_s(cluster) - before_s) / thousands
-        return figures
+        return figures | {"memory": sum(psutil.Process(one.pid).memory_info().rss for one in cluster.masters)}
 
-    with LocalCluster(3, 0) as cluster:
+    with LocalCluster(3, 0, settings=settings) as cluster:
         return asyncio.run(measure(cluster))
 
 
@@ -123,7 +123,8 @@ def warm(tree: Path, source: Path, output: Path) -> Figures:
 
 
 def locks(tree: Path) -> Figures:
-    return json.loads(run(tree, sys.executable, "-P", __file__, "lock-side"))
+    figures: Figures = json.loads(run(tree, sys.executable, "-P", __file__, "lock-side"))
+    return {what: seconds for what, seconds in figures.items() if what != "memory"}
 
 
 def peer(command: list[object], source: Path, output: Path) -> Figures:
@@ -162,10 +163,11 @@ def main() -> None:
     words.add_argument("--python", default=sys.executable)
     words.add_argument("--rounds", type=int, default=5)
     words.add_argument("--output", type=Path, help=argparse.SUPPRESS)
+    words.add_argument("--set", action="append", default=[], help=argparse.SUPPRESS)
     asked = words.parse_args()
     trees = {"this tree": HERE} | {tree.name: tree.resolve() for tree in asked.base}
     if asked.what == "lock-side":
-        print(json.dumps(run_lock_writes()))
+        print(json.dumps(run_lock_writes(dict(text.split("=") for text in asked.set))))
         return
     if asked.what == "locks":
         compare({name: partial(locks, tree) for name, tree in trees.items()}, asked.rounds)

@@ -6,7 +6,7 @@ from the masters' logs), and nothing is left next to the output directory.
 
 import collections
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,7 +51,7 @@ def make_text(directory: Path, *, files: int = 8, lines: int = 400, slow: int = 
 
 
 @contextmanager
-def cluster_for(tmp_path: Path, settings: dict[str, int] = SETTINGS, **options: object) -> Iterator[LocalCluster]:
+def cluster_for(tmp_path: Path, settings: Mapping[str, object] = SETTINGS, **options: object) -> Iterator[LocalCluster]:
     """Run a LocalCluster in tmp_path, printing its logs if the test fails."""
     cluster = LocalCluster(settings=settings, directory=tmp_path / "cluster", **options)  # type: ignore[arg-type]
     with cluster:

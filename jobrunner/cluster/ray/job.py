@@ -27,6 +27,7 @@ from jobrunner.cluster.ray.launch import cpus_needed, new_cluster, ray_down, siz
 from jobrunner.cluster.ray.placement import check_section
 from jobrunner.cluster.run_directory import PREFIX, TEMPORARY, hold, mark_kept, mark_temporary
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.master.config import check_new_group
 from jobrunner.spec.settings import Settings
 from jobrunner.system import cpu_count
 
@@ -68,6 +69,7 @@ class RayJobCluster(JobCluster):
 def start_job_cluster(request: RayRequest) -> RayJobCluster:
     """Start a cluster and return once it accepts jobs. Raises SpecError or Unavailable, leaving nothing running."""
     check_section(request.settings.ray)
+    check_new_group(request.settings.cluster, request.settings.cluster.masters)
     with contextlib.ExitStack() as resources:
         start = _start_in_child if is_connected_elsewhere(request.address) else _start_here
         return RayJobCluster(start(request, resources), resources.pop_all())

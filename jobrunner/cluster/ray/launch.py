@@ -6,7 +6,6 @@ the actors for the masters' addresses and updates the operator's cluster.json.
 
 import contextlib
 import math
-import random
 import secrets
 import shutil
 import sys
@@ -54,6 +53,7 @@ from jobrunner.cluster.ray.placement import (
 from jobrunner.cluster.ray.sizing import Size, fit_workers
 from jobrunner.errors import Unavailable
 from jobrunner.host import is_loopback
+from jobrunner.master.config import check_new_group
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
@@ -97,9 +97,11 @@ def ray_up(
     with locked(directory), client_of_ray():
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
+            cluster.check_rules(settings)
             _reconnect(cluster, address)
             _update_masters(cluster, _statuses(cluster))
         else:
+            check_new_group(settings.cluster, settings.cluster.masters)
             head_cpus = cpus_needed(settings, workers=max(workers, settings.ray.workers_max), slots=slots)
             address, head_pid = find_or_start(directory, address, settings, head_cpus)
             ref = RayClusterRef(address, settings.ray.namespace, head_pid, process_started(head_pid) if head_pid else 0)
@@ -169,15 +171,16 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
         masters = [status for name, status in statuses.items() if "-master-" in name]
         nodes = [status.node for status in masters if status is not None]
         count = cluster.settings().cluster.masters
+        survives = survives_node_loss(nodes, cluster.file.quorums(count).election) if len(nodes) == count else None
         return RayStatus(
-            ref.address, ref.namespace, True, survives_node_loss(nodes) if len(nodes) == count else None,
+            ref.address, ref.namespace, True, survives,
             [Actor(name, status) for name, status in statuses.items()], draining_nodes(),
         )  # fmt: skip
 
 
-def survives_node_loss(nodes: list[str]) -> bool:
-    """Return True if a majority of the masters survives the loss of any single node."""
-    return all(2 * (len(nodes) - nodes.count(node)) > len(nodes) for node in nodes)
+def survives_node_loss(nodes: list[str], quorum: int) -> bool:
+    """Return True if `quorum` masters survive the loss of any single node. `nodes` has each master's node."""
+    return all(len(nodes) - nodes.count(node) >= quorum for node in nodes)
 
 
 def _reconnect(cluster: ClusterDir, address: str) -> None:
@@ -207,7 +210,8 @@ def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: 
         shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)  # An earlier `cluster up` may have been killed.
         make_certificates(directory / TLS_DIRECTORY)
         settings = with_certificates_in(settings, directory / TLS_DIRECTORY)
-    file = ClusterFile(uuid.uuid4().hex, random.SystemRandom().randrange(1, 1 << 32), [], [], slots, ref)
+    file = ClusterFile.new(settings, [], slots=slots)
+    file.ray = ref
     cluster = ClusterDir(directory, file, secrets.token_hex(32))
     write_private(directory / TOKEN_FILE, cluster.token.encode() + b"\n")
     write_private(directory / SETTINGS_FILE, dump_toml(settings).encode())
@@ -239,7 +243,7 @@ def _place_masters(cluster: ClusterDir) -> list[str]:
         _make_first_masters(cluster, actors)
     files = files_to_send(cluster)
     waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
-    if 2 * len(waiting) >= len(actors):
+    if len(actors) - len(waiting) < cluster.file.quorums(len(actors)).election:
         raise Unavailable(f"{len(waiting)} of {len(actors)} masters have no node: restore the nodes and retry")
     return [
         *warnings,

@@ -198,7 +198,7 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
     except ValueError:
         group, homes = _new_group(cluster, count, []), directories(cluster)
         ref.bundles = assign_bundles(_nodes_of(group, count), homes, count)
-        if homes and not _are_mostly_on_own_nodes(_nodes_of(group, count), homes, ref.bundles):
+        if homes and _on_own_nodes(_nodes_of(group, count), homes, ref.bundles) < cluster.file.quorums(count).election:
             group = _bound_group(cluster, group, homes, count)
             warnings = ["masters are bound to the nodes that have their directories: if one is permanently lost, "
                         "`cluster down` and `cluster up --ray` place a new master elsewhere"]  # fmt: skip
@@ -230,10 +230,9 @@ def assign_bundles(nodes: Sequence[str], homes: Mapping[str, set[int]], count: i
     return [chosen[number] if number in chosen else free.pop(0) for number in range(count)]
 
 
-def _are_mostly_on_own_nodes(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: Sequence[int]) -> bool:
-    """Return True if a majority of the masters are on the nodes that store their directories."""
-    at_home = sum(number in homes.get(nodes[bundle], set()) for number, bundle in enumerate(bundles))
-    return 2 * at_home > len(bundles)
+def _on_own_nodes(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: Sequence[int]) -> int:
+    """Count the masters that are on the nodes that store their directories."""
+    return sum(number in homes.get(nodes[bundle], set()) for number, bundle in enumerate(bundles))
 
 
 def _bound_group(cluster: ClusterDir, group: Any, homes: Mapping[str, set[int]], count: int) -> Any:
@@ -245,11 +244,11 @@ def _bound_group(cluster: ClusterDir, group: Any, homes: Mapping[str, set[int]],
         unused = [node for node in having if node not in at.values()]
         if having:
             at[number] = (unused or having)[0]
-    if 2 * len(at) <= count:
+    if len(at) < (quorum := cluster.file.quorums(count).election):
         lost = ", ".join(str(number) for number in range(count) if number not in at)
         raise Unavailable(
             f"no node of this Ray has the directory of master {lost} in {cluster.settings().ray.directory}: bring the "
-            "nodes back that had them; without a majority of its masters a cluster cannot continue"
+            f"nodes back that had them; the cluster cannot continue without {quorum} of its {count} masters"
         )
     ray_ref(cluster).bundles = list(range(count))
     return _new_group(cluster, count, [{NODE_LABEL: at[number]} if number in at else {} for number in range(count)])

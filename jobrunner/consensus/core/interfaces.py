@@ -104,6 +104,16 @@ class ConsensusUsage(msgspec.Struct, frozen=True):
     sync_times: DurationCounts
 
 
+class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The choices that all members of a group must share for its whole life. The host interprets `protocol`."""
+
+    protocol: str = "raft"
+    commit_quorum: int = 0  # As in ConsensusSettings.
+
+
+DEFAULT_RULES = Rules()
+
+
 class ConsensusSettings(msgspec.Struct, frozen=True):
     heartbeat_ms: int = 50
     election_ms: int = 500  # Minimum election timeout. A protocol may wait up to twice this.

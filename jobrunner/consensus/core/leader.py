@@ -23,7 +23,7 @@ from jobrunner.consensus.core.messages import (
     config_entry,
 )
 from jobrunner.consensus.core.progress import Progress, ProgressState
-from jobrunner.consensus.core.quorums import quorum_index, quorums_during_change
+from jobrunner.consensus.core.quorums import quorum_index, voters_needed_for_change
 from jobrunner.consensus.core.ready import Send
 from jobrunner.consensus.core.roles import Leader, Leaving, Transfer
 from jobrunner.consensus.core.snapshot import read_chunk
@@ -191,16 +191,13 @@ def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
 
 
 def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: Configuration) -> None:
-    """Raise QuorumAtRisk if too few of the new voters are responsive to commit the change, or to elect a leader.
-
-    Removing an unresponsive member needs no election quorum, because it is the way to regain one.
-    """
-    voters = [voter.id for voter in after.voters]
+    """Raise QuorumAtRisk if too few of the new voters are responsive. See `voters_needed_for_change`."""
+    voters, commit_quorum = [voter.id for voter in after.voters], me.settings.commit_quorum
     since_ms = me.now_ms - me.settings.election_ms
     heard = {me.member, *(one for one, progress in role.progress.items() if progress.heard_ms >= since_ms)}
     responsive = len(heard.intersection(voters))
-    quorums = quorums_during_change(len(me.voters), len(voters), me.settings.commit_quorum)
-    needed = max(quorums.commit, quorums.election) if member in heard else quorums.commit
+    removes_responsive = member in heard and member not in voters
+    needed = voters_needed_for_change(len(me.voters), len(voters), commit_quorum, removes_responsive=removes_responsive)
     if responsive < needed:
         raise QuorumAtRisk(
             f"of the {len(voters)} voters after this change, only {responsive} respond, but {needed} are needed",

@@ -43,6 +43,16 @@ def quorums_during_change(before: int, after: int, commit_quorum: int = 0) -> Qu
     return Quorums(max(new.commit, everyone + 1 - old.election), max(new.election, everyone + 1 - old.commit))
 
 
+def voters_needed_for_change(before: int, after: int, commit_quorum: int, *, removes_responsive: bool) -> int:
+    """Return how many of the `after` voters must respond for a change from `before` voters to be accepted.
+
+    They must be able to commit it. Only the removal of a responsive member could cost the group its election quorum.
+    The other changes do not need one, so a leader that has lost it can still replace or remove lost members.
+    """
+    quorums = quorums_during_change(before, after, commit_quorum)
+    return max(quorums.commit, quorums.election) if removes_responsive else quorums.commit
+
+
 def quorum_index(matches: Iterable[int], quorum: int) -> int:
     """Return the highest index stored on `quorum` voters. `matches` has one index per voter."""
     return sorted(matches, reverse=True)[quorum - 1]

@@ -1,6 +1,6 @@
 """A member's data directory: its identity and its log, plus offline access for disaster recovery.
 
-    DIR/member.json    {"cluster_id", "member", "slot"}: written once by `init_store`, after the log
+    DIR/member.json    {"cluster_id", "member", "slot", "rules"}: written once by `init_store`, after the log
     DIR/00000001.log   segments, numbered consecutively; format in segment.py
     DIR/lock           held while a process has the directory open
     DIR/founding.json  on a founding member: the new directories seen at bootstrap (master/group/bootstrap.py)
@@ -38,9 +38,10 @@ from threading import Lock
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import ConsensusSettings
+from jobrunner.consensus.core.interfaces import DEFAULT_RULES, ConsensusSettings, Rules
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member, first_entry
+from jobrunner.consensus.core.quorums import quorums_during_change
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.segment import (
@@ -71,12 +72,15 @@ LOCK_FILE = "lock"
 SUFFIX = ".log"
 
 
-class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename={"master_id": "slot"}):
-    """The content of member.json."""
+class Identity(
+    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, rename={"master_id": "slot"}
+):
+    """The content of member.json. Versions that do not know `rules` can open only a directory with the default ones."""
 
     cluster_id: str
     member: MemberId
     master_id: int
+    rules: Rules = DEFAULT_RULES
 
 
 def init_store(
@@ -87,6 +91,7 @@ def init_store(
     master_id: int,
     members: tuple[Member, ...],
     snapshot: Snapshot | None = None,
+    rules: Rules = DEFAULT_RULES,
     files: Files | None = None,
 ) -> None:
     """Durably initialize `directory` for a new member.
@@ -114,7 +119,8 @@ def init_store(
             head, header = encode_header(member, first_index=first_index, seed=0)
             frame, _ = encode_frame(save, header, 0)
             write_atomically(_segment_path(directory, 1), head + frame, files=files)
-            identity = Identity(cluster_id, member, master_id)
+            # msgspec omits a default by identity, not by equality.
+            identity = Identity(cluster_id, member, master_id, DEFAULT_RULES if rules == DEFAULT_RULES else rules)
             write_atomically(os.path.join(directory, MEMBER_FILE), msgspec.json.encode(identity) + b"\n", files=files)
             files.sync_dir(os.path.dirname(os.path.abspath(directory)))
 
@@ -501,7 +507,7 @@ def storage_errors(path: str) -> Iterator[None]:
 
 
 # --- offline access --------------------------------------------------------------------------------------------------
-# Used to read a stopped member's log when recovering from the loss of a majority.
+# Used to read a stopped member's log when recovering from the loss of an election quorum.
 #
 # A single log does not show which of its last entries were committed: the other members may have agreed on them or on
 # different ones. `replay` applies all of them, so that no acknowledged write is lost.
@@ -520,10 +526,11 @@ class LogSummary(msgspec.Struct, frozen=True):
     commit: int
     voters: frozenset[MemberId]  # According to its log. Empty if the member never received one.
     took_part: bool  # False if unchanged since initialization, in which case the member may run on another machine.
+    election_quorum: int  # Among `voters`.
 
     @property
     def order(self) -> tuple[int, int]:
-        """Sort key. The highest log contains everything that a majority of these members agreed on."""
+        """Sort key. The highest log contains every committed entry that any of these members holds."""
         return self.last_term, self.last_index
 
 
@@ -570,4 +577,7 @@ def _summarize(store: Store) -> LogSummary:
     begun_at = store.snapshot.index if store.snapshot is not None else 1
     took_part = log.last_index > begun_at or state.vote is not None or state.term > log.last_term
     term = max(state.term, log.last_term)
-    return LogSummary(store.identity, term, log.last_term, log.last_index, state.commit, voters, took_part)
+    changed_at = log.memberships.current.index
+    before = log.memberships.at(changed_at - 1).voters if changed_at > state.commit else voters
+    election = quorums_during_change(len(before or voters), len(voters), store.identity.rules.commit_quorum).election
+    return LogSummary(store.identity, term, log.last_term, log.last_index, state.commit, voters, took_part, election)

@@ -13,6 +13,7 @@ import msgspec
 
 from jobrunner.consensus.core.interfaces import FollowerStatus
 from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.core.quorums import voters_needed_for_change
 from jobrunner.consensus.driver import Driver
 from jobrunner.errors import (
     CorruptData,
@@ -153,13 +154,13 @@ class GroupMembership:
         return any(one.id == member for one in (*members.voters, *members.learners))
 
     async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
-        """Raise QuorumAtRisk unless a majority of the voters after the change is responsive.
+        """Raise QuorumAtRisk unless enough of the voters after the change are responsive.
 
-        Only responses received from now on count, because a master may have just died. Without a majority, the group
+        Only responses received from now on count, because a master may have just died. Without a quorum, the group
         could never commit again, not even to undo the change.
         """
-        section = self._config.settings.raft
-        loop, responsive, voters = asyncio.get_running_loop(), 0, set[MemberId]()
+        section, commit_quorum = self._config.settings.raft, self._config.settings.cluster.commit_quorum
+        loop, responsive, needed, voters = asyncio.get_running_loop(), 0, 0, set[MemberId]()
         since = loop.time()
         while loop.time() - since < section.election_ms / 1000:
             await asyncio.sleep(section.heartbeat_ms / 1000)
@@ -169,11 +170,18 @@ class GroupMembership:
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
             heard = {one for one, silent in silent_ms.items() if silent < waited_ms - late_ms}
             responsive = len(voters & (heard | {self._config.member}))
-            if 2 * responsive > len(voters):
+            may_be_up = member == self._config.member or silent_ms.get(member, math.inf) < section.election_ms
+            needed = voters_needed_for_change(
+                len(status.members.voters),
+                len(voters),
+                commit_quorum,
+                removes_responsive=may_be_up and member not in voters,
+            )
+            if responsive >= needed:
                 return
         self._leading()
         raise QuorumAtRisk(
-            f"of the {len(voters)} voters after this change, {responsive} can be reached: no majority",
+            f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
             member=member, voters=len(voters), responsive=responsive,
         )  # fmt: skip
 

@@ -34,7 +34,7 @@ class PeerAddress(msgspec.Struct, frozen=True):
 
 
 def master_list(members: Members) -> MasterList:
-    """Convert the Raft membership to its client-facing form."""
+    """Convert the log's membership to its client-facing form."""
     peers = [MasterMember(one.master_id, one.id, one.address, votes=True) for one in members.voters]
     peers += [MasterMember(one.master_id, one.id, one.address, votes=False) for one in members.learners]
     return MasterList(members.index, sorted(peers, key=lambda peer: (peer.id, peer.member)))

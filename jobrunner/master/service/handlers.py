@@ -1,7 +1,7 @@
 """Handlers for worker and client requests, piggybacking of small data, and the relay for doctor checks.
 
 A paused or partitioned leader may have been deposed without knowing it, so reads wait for the read barrier, in which a
-majority confirms its leadership. Reads with `stale` skip the barrier, and any master serves them.
+quorum confirms its leadership. Reads with `stale` skip the barrier, and any master serves them.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs, tasks
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views.jobs import ChangeLog
-from jobrunner.master.views.wait_reasons import with_throttling, without_majority
+from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
     AttemptList,
     BlobsHeld,
@@ -442,7 +442,7 @@ class Requests:
         try:
             controller = self._master.leading()
         except NotLeader as error:
-            return status if error.fields["leader"] else without_majority(status)
+            return status if error.fields["leader"] else without_quorum(status)
         return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
 
     async def _wait_job(self, message: WaitJob) -> JobStatus:

@@ -3,13 +3,14 @@
     master-N/blobs/JOB/HASH
 
     POST /blobs/JOB/HASH                   store the body
-    POST /blobs/JOB/HASH/replicate         have a majority of the voters store this master's copy; 202 until they do
+    POST /blobs/JOB/HASH/replicate         have a commit quorum store this master's copy; 202 until they do
     POST /blobs/JOB/HASH/copy?bytes=N      fetch a copy from another master; 202 until it is stored
     GET  /blobs/JOB/HASH
 
-A client uploads each blob to one master, and submits the job once the blob is durable on a majority. The log holds only
-the hashes. Each master then compares its files with its state: it fetches the missing blobs of active jobs, and deletes
-those of jobs that were cleaned up or never submitted. Jobs share no blobs, so deletion cannot race with submission.
+A client uploads each blob to one master, and submits the job once the blob is durable on a commit quorum, like a log
+entry. The log holds only the hashes. Each master then compares its files with its state: it fetches the missing blobs
+of active jobs, and deletes those of jobs that were cleaned up or never submitted. Jobs share no blobs, so deletion
+cannot race with submission.
 """
 
 import asyncio
@@ -25,6 +26,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.core.quorums import quorums_of
 from jobrunner.errors import CorruptData, JobrunnerError, Refused, Unavailable
 from jobrunner.files import TEMPORARY, RealFiles, make_directories, remove_tree
 from jobrunner.ids import Hash, JobId, parse_job_id
@@ -161,7 +163,8 @@ class LargeBlobs:
         except OSError:
             return web.Response(status=404)
         voters = self._voters()
-        majority, errors = len(voters) // 2 + 1, list[JobrunnerError]()
+        quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
+        errors: list[JobrunnerError] = []
         calls = [asyncio.create_task(post(self._http, one.address, route)) for one in self._others()]
         statuses = [200] * (len(voters) - len(calls))
         try:
@@ -170,17 +173,17 @@ class LargeBlobs:
                     statuses.append(await call)
                 except JobrunnerError as error:
                     errors.append(error)
-                if len(statuses) >= majority and (statuses.count(200) >= majority or statuses[-1] == 202):
+                if len(statuses) >= quorum and (statuses.count(200) >= quorum or statuses[-1] == 202):
                     break  # Do not wait for an unresponsive master. A copy continues without its request.
         finally:
             for task in calls:
                 task.cancel()
                 task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        if len(statuses) >= majority:
-            return web.Response(status=200 if statuses.count(200) >= majority else 202)
-        text = f"no majority of the masters can store the job's data: {'; '.join(map(str, errors))}"
+        if len(statuses) >= quorum:
+            return web.Response(status=200 if statuses.count(200) >= quorum else 202)
+        text = f"no quorum of the masters can store the job's data: {'; '.join(map(str, errors))}"
         refusals = sum(error.fields.get("status") in (_TOO_LARGE, _NO_SPACE) for error in errors)
-        raise Refused(text, status=_NO_SPACE) if refusals and len(voters) - refusals < majority else Unavailable(text)
+        raise Refused(text, status=_NO_SPACE) if refusals and len(voters) - refusals < quorum else Unavailable(text)
 
     @contextlib.contextmanager
     def _transfer(self) -> Iterator[None]:

@@ -1,4 +1,4 @@
-"""The master process: a Raft member, the replicated state, and the RPC server for workers and clients.
+"""The master process: a member of the replicated log, the replicated state, and the RPC server for workers and clients.
 
 On the leader, a tick runs the controller after each change, and every TICK_S to check deadlines.
 """
@@ -17,9 +17,11 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.clock import SystemClock
+from jobrunner.consensus.core.engine import Engine
+from jobrunner.consensus.core.interfaces import Rules
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver, complete_future
-from jobrunner.consensus.storage.store import Store
+from jobrunner.consensus.storage.store import MEMBER_FILE, Store
 from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, SpecError
 from jobrunner.failpoints import failpoint
 from jobrunner.host import same_pid_space
@@ -27,7 +29,7 @@ from jobrunner.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.locks.limits import limits_of
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply.state_machine import apply_entry
-from jobrunner.master.config import MasterConfig, consensus_settings
+from jobrunner.master.config import MasterConfig, check_same_rules, consensus_info, consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
 from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
 from jobrunner.master.group.bootstrap import PeerStatusHandler, check_no_lost_state
@@ -59,7 +61,7 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
-from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo, implied_consensus
 from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -121,14 +123,24 @@ _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecu
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
 
-class RaftFrame(msgspec.Struct, frozen=True):
-    """A Raft message from another master."""
+def _engine_of(rules: Rules) -> type[Engine]:
+    """Choose the consensus protocol. Nothing else in a master depends on the choice."""
+    if rules.protocol == "raft":
+        return RaftEngine
+    from jobrunner.paxos.engine import PaxosEngine  # Lazy: the import would delay every `jobrunner run`.
+
+    assert rules.protocol == "paxos", rules
+    return PaxosEngine
+
+
+class PeerFrame(msgspec.Struct, frozen=True):
+    """A consensus message from another master."""
 
     data: bytes
 
 
 class _Machine:
-    """Adapter from MasterServer to the Raft driver's state machine interface."""
+    """Adapter from MasterServer to the consensus driver's state machine interface."""
 
     def __init__(self, server: "MasterServer") -> None:
         self.apply = server.apply
@@ -151,7 +163,7 @@ class MasterParts(msgspec.Struct, frozen=True):
 
 
 class MasterServer:
-    """Wires together Raft, the state, the controller and the network. Must be created in a running event loop."""
+    """Wires together the log, the state, the controller and the network. Must be created in a running event loop."""
 
     def __init__(self, config: MasterConfig, store: Store, load_web: WebLoader[MasterParts]) -> None:
         self.settings = config.settings
@@ -196,7 +208,7 @@ class MasterServer:
         )  # fmt: skip
         self._server.add_get("/state-hash/{index}", self._corruption.handle)
         self._driver = Driver(
-            protocol=RaftEngine, store=store, machine=_Machine(self), transport=self._links,
+            protocol=_engine_of(store.identity.rules), store=store, machine=_Machine(self), transport=self._links,
             settings=consensus_settings(config.settings), clock=self._clock, rng=random.Random(), on_fatal=self._fatal,
             on_members=self._roster.on_members, on_completed=self._server.outbox.flush,
         )  # fmt: skip
@@ -284,7 +296,7 @@ class MasterServer:
         if not self.stopped.done():
             self.stopped.set_result(error)
 
-    # --- Raft state machine ------------------------------------------------------------------------------------------
+    # --- state machine -----------------------------------------------------------------------------------------------
 
     def apply(self, index: int, epoch: int, data: bytes) -> object:
         entry = decode_entry(data)
@@ -490,7 +502,7 @@ class MasterServer:
     # --- connections -------------------------------------------------------------------------------------------------
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        return RaftFrame(body) if role in ("master", "bulk") else self._decoder.decode(body)
+        return PeerFrame(body) if role in ("master", "bulk") else self._decoder.decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if peer.peer.role == "worker":
@@ -517,7 +529,7 @@ class MasterServer:
             await self._clones.refuse_if_alive(sessions, session, wait_s=wait_ms / 1000)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
-        if isinstance(message, RaftFrame):
+        if isinstance(message, PeerFrame):
             self._driver.receive(MemberId(peer.peer.identity), message.data)
 
     def on_open(self, peer: Connection) -> None:
@@ -605,7 +617,9 @@ class MasterServer:
         workers = views.worker_infos(self.state, self.suspects(), avoided, loads)
         epoch = self._controller.epoch if self._controller is not None else self._epoch
         leads = self._roster.master_id_of(self._leader_address)
-        return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs)
+        consensus = consensus_info(self.settings.cluster, len(self._voters()))
+        stated = None if consensus == implied_consensus(infos) else consensus
+        return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs, stated)
 
 
 # --- daemon ----------------------------------------------------------------------------------------------------------
@@ -626,8 +640,9 @@ async def serve_master(
     """
     store = Store.open(str(config.directory), consensus_settings(config.settings))
     try:
+        check_same_rules(config.settings.cluster, store.identity.rules, config.directory / MEMBER_FILE)
         await check_no_lost_state(config, store)
-    except CorruptData:
+    except (CorruptData, SpecError):
         store.close()
         raise
     server = MasterServer(config, store, load_web)

@@ -1,4 +1,4 @@
-"""The commands that can appear in the Raft log.
+"""The commands that can appear in the replicated log.
 
 A command can be rejected when it is applied, in which case every master rejects it. Timestamps come from the leader's
 clock and are for display only.

@@ -24,7 +24,7 @@ from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 
 IMPORTS = "its workers: they import its modules, fetch its files or install its requirements"
-NO_MAJORITY = "a majority of the masters: there is no leader"
+NO_QUORUM = "a quorum of the masters: there is no leader"
 _SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200
 _COMMIT_TASKS = {
@@ -86,11 +86,11 @@ def waiting_for(state: MasterState, job: JobRecord) -> str | None:
     return reason.text if reason is not None else None
 
 
-def without_majority(status: JobStatus) -> JobStatus:
+def without_quorum(status: JobStatus) -> JobStatus:
     """Return the status with the wait reason that a master without a leader reports."""
     if status.waiting_for is None:
         return status
-    return msgspec.structs.replace(status, waiting_for=NO_MAJORITY, waiting_since_ms=None, waiting_behind="")
+    return msgspec.structs.replace(status, waiting_for=NO_QUORUM, waiting_since_ms=None, waiting_behind="")
 
 
 def with_throttling(status: JobStatus, throttling: Throttling | None) -> JobStatus:

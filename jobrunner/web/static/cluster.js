@@ -29,6 +29,7 @@ export const every = () => 5000; // Memory and disk usage change without events.
 export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, at, { now, put, role, reload }) {
   if (!cluster) return nothing;
   const { masters, workers } = cluster;
+  const { protocol, voters, commit_quorum, election_quorum } = cluster.consensus;
   const most = Math.max(...masters.map((master) => master.commit_index));
   const held = (live ?? []).filter((job) => waiting(job, now));
   const may = role === "operate";
@@ -73,7 +74,7 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, at,
             <td class="number">${master.sync_ms ? `${digits(master.sync_ms)} ms` : "–"}</td><td><code>${master.address}</code></td>
             ${may ? html`<td>${master.role === "follower" ? html`<button type="button" class="quiet"
               @click=${act(`masters/${master.id}/lead`, `Transfer leadership to master ${master.id}? Running tasks are not affected.`, "Transfer")}>Make leader…</button>` : nothing}</td>` : nothing}</tr>`)}
-        </tbody></table>`, `epoch ${cluster.epoch}`)}
+        </tbody></table>`, `${protocol}, epoch ${cluster.epoch}; of ${voters} masters, ${commit_quorum} commit a write and ${election_quorum} elect a leader`)}
     ${history?.length ? section("Event log", html`<ol class="history">${[...history].reverse().slice(0, SHOWN_MAX).map((event) => html`
       <li><span class="number">${time(event.at)}</span><span>${event.who} <strong>${event.what}</strong>${event.cause ? html`<small>${event.cause}</small>` : nothing}</span></li>`)}</ol>`,
       dropped ? `${count(dropped)} older events were dropped` : nothing) : nothing}`;

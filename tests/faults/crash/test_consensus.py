@@ -31,10 +31,10 @@ FEW_S = 30.0  # Generous for a busy machine; an election takes two or three seco
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[World]:
     settings = {"locks.history_bytes_max": 16_384, "raft.segment_bytes_max": 1_048_576,
                 "raft.snapshot_chunk_bytes": 65_536, "raft.election_ms": int(1000 * ELECTION_S)}  # fmt: skip
-    with world(tmp_path_factory.mktemp("consensus"), seed="consensus", workers=0, settings=settings) as made:
+    with world(tmp_path_factory.mktemp("consensus"), seed="consensus", workers=0, settings=settings | protocol) as made:
         yield made
 
 

@@ -13,9 +13,9 @@ from tests.faults.linearizability.world import World, world
 SETTINGS = {"session.ttl_ms": 30_000, "raft.snapshot_entries": 10_000}
 
 
-def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path) -> None:
+def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path, protocol: dict[str, object]) -> None:
     """No other master can win and this one's log is behind, so without catch-up the group would need an operator."""
-    with world(tmp_path, seed="links", masters=5, workers=1, settings=SETTINGS) as running:
+    with world(tmp_path, seed="links", masters=5, workers=1, settings=SETTINGS | protocol) as running:
         leader = running.leader()
         hub, *leaves = [master_id for master_id in range(5) if master_id != leader]
         addresses = [daemon.address for daemon in running.cluster.masters]
@@ -45,9 +45,9 @@ def add_behind_proxy(running: World, master_id: int) -> None:
     add_master(cluster.path, master_id, timeout_s=60, log=print)
 
 
-def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path) -> None:
+def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protocol: dict[str, object]) -> None:
     """The hub's log has neither the ids nor the addresses of the two masters that it can reach."""
-    settings = {**SETTINGS, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}
+    settings = {**SETTINGS, **protocol, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}
     with world(tmp_path, seed="links", masters=3, workers=0, settings=settings) as running:
         cluster = running.cluster
         hub, *old = sorted(range(3), key=lambda master_id: master_id == running.leader())

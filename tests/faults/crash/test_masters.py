@@ -85,10 +85,10 @@ class Testbed:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[Testbed]:
     root = tmp_path_factory.mktemp("masters")
     text = make_text(root / "in", files=8, lines=60)
-    with cluster_for(root, {**SETTINGS, "session.ttl_ms": int(1000 * TTL_S)}) as cluster:
+    with cluster_for(root, {**SETTINGS, **protocol, "session.ttl_ms": int(1000 * TTL_S)}) as cluster:
         yield Testbed(cluster, text, root)
 
 

@@ -63,10 +63,10 @@ class Testbed:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[Testbed]:
     root = tmp_path_factory.mktemp("members")
     text = make_text(root / "in", files=6, lines=40)
-    with cluster_for(root) as cluster:
+    with cluster_for(root, SETTINGS | protocol) as cluster:
         yield Testbed(cluster, text, root)
 
 
@@ -166,9 +166,9 @@ def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
     assert cluster.client.jobs() is not None
 
 
-def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path) -> None:
+def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path, protocol: dict[str, object]) -> None:
     """No operator is involved: the supervisor only restarts `master --join` with an empty disk."""
-    settings = {**SETTINGS, "raft.replace_after_ms": 1000}
+    settings = {**SETTINGS, **protocol, "raft.replace_after_ms": 1000}
     with cluster_of(tmp_path, settings, workers=0) as cluster:
         lost = next(m for m in cluster.status().masters if m.role == "follower")
         cluster.kill_master(lost.id)
@@ -190,11 +190,13 @@ def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path) -> No
             process.wait(60)
 
 
-def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(tmp_path: Path) -> None:
+def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(
+    tmp_path: Path, protocol: dict[str, object]
+) -> None:
     """The running job continues, and previous lock holders are fenced off."""
     text = make_text(tmp_path / "in", files=4, lines=40)
     gate, file = tmp_path / "gate", tmp_path / "state.backup"
-    with cluster_of(tmp_path, SETTINGS) as cluster:
+    with cluster_of(tmp_path, SETTINGS | protocol) as cluster:
         held = cluster.client.lock("orders", ttl=60)
         held.acquire()
         token = held.token
@@ -210,7 +212,7 @@ def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(tmp_path: 
     new = tmp_path / "new"
     jobrunner(new, "masters", "restore", str(file))
     jobrunner(new, "masters", "restore", str(file), status=2)
-    with cluster_of(tmp_path, SETTINGS, directory=new) as restored:
+    with cluster_of(tmp_path, SETTINGS | protocol, directory=new) as restored:
         found = restored.client.kv.get("rate")
         assert found is not None and found.value == b"7"
         with restored.client.lock("orders", wait=30) as lock:
@@ -220,11 +222,11 @@ def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(tmp_path: 
         check_counts(status.state, Path(status.output), text)
 
 
-def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
+def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict[str, object]) -> None:
     """The survivor's state is kept, possible data loss is reported, and the two lost masters cannot rejoin."""
     text = make_text(tmp_path / "in", files=4, lines=40)
     gate = tmp_path / "gate"
-    with cluster_of(tmp_path, SETTINGS) as cluster:
+    with cluster_of(tmp_path, SETTINGS | protocol) as cluster:
         handle = cluster.client.submit(
             slow_reduce, input=[text.directory], output=tmp_path / "o" / "out", reducers=2,
             params={"reduce_gate": str(gate)},
@@ -254,7 +256,7 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path) -> None:
 
 @contextmanager
 def cluster_of(
-    tmp_path: Path, settings: dict[str, int], *, workers: int = 1, directory: Path | None = None
+    tmp_path: Path, settings: dict[str, object], *, workers: int = 1, directory: Path | None = None
 ) -> Iterator[LocalCluster]:
     """Start a private cluster whose logs are printed if the test fails."""
     with LocalCluster(workers=workers, settings=settings, directory=directory or tmp_path / "cluster") as cluster:

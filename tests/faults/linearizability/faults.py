@@ -27,8 +27,8 @@ def _follower(world: World, rng: random.Random) -> int:
     return rng.choice([daemon.id for daemon in world.cluster.masters if daemon.id != world.leader()])
 
 
-def all_except(master_id: int) -> list[int]:
-    return [*({0, 1, 2} - {master_id}), OTHERS]
+def _peers(world: World, *master_ids: int) -> list[int]:
+    return [daemon.id for daemon in world.cluster.masters if daemon.id not in master_ids]
 
 
 # --- processes -------------------------------------------------------------------------------------------------------
@@ -85,8 +85,8 @@ def worker_killed(world: World, rng: random.Random) -> Iterator[None]:
 def leader_isolated(world: World, rng: random.Random) -> Iterator[None]:
     """Partition the leader from all masters and clients, in both directions."""
     leader = world.leader()
-    world.network.cut(*((leader, each) for each in all_except(leader)))
-    world.network.cut(*((each, leader) for each in all_except(leader)))
+    world.network.cut(*((leader, each) for each in (*_peers(world, leader), OTHERS)))
+    world.network.cut(*((each, leader) for each in (*_peers(world, leader), OTHERS)))
     yield
     world.network.heal(drop=rng.random() < 0.5)
 
@@ -94,8 +94,18 @@ def leader_isolated(world: World, rng: random.Random) -> Iterator[None]:
 def leader_cut_from_masters(world: World, rng: random.Random) -> Iterator[None]:
     """Partition the leader from its peers only. Clients still reach it and must not get stale data."""
     leader = world.leader()
-    for each in {0, 1, 2} - {leader}:
+    for each in _peers(world, leader):
         world.network.cut((leader, each), (each, leader))
+    yield
+    world.network.heal(drop=rng.random() < 0.5)
+
+
+def leader_and_follower_cut_from_masters(world: World, rng: random.Random) -> Iterator[None]:
+    """Partition two masters from the rest. If they are a commit quorum, the rest must not elect a leader."""
+    pair = world.leader(), _follower(world, rng)
+    world.network.cut(
+        *(flow for one in pair for other in _peers(world, *pair) for flow in ((one, other), (other, one)))
+    )
     yield
     world.network.heal(drop=rng.random() < 0.5)
 
@@ -103,7 +113,7 @@ def leader_cut_from_masters(world: World, rng: random.Random) -> Iterator[None]:
 def leader_deaf(world: World, rng: random.Random) -> Iterator[None]:
     """Drop all traffic to the leader."""
     leader = world.leader()
-    world.network.cut(*((each, leader) for each in all_except(leader)))
+    world.network.cut(*((each, leader) for each in (*_peers(world, leader), OTHERS)))
     yield
     world.network.heal(drop=rng.random() < 0.5)
 
@@ -111,14 +121,14 @@ def leader_deaf(world: World, rng: random.Random) -> Iterator[None]:
 def leader_mute(world: World, rng: random.Random) -> Iterator[None]:
     """Drop all traffic from the leader. It may execute requests but cannot respond."""
     leader = world.leader()
-    world.network.cut(*((leader, each) for each in all_except(leader)))
+    world.network.cut(*((leader, each) for each in (*_peers(world, leader), OTHERS)))
     yield
     world.network.heal(drop=rng.random() < 0.5)
 
 
 def one_link_cut(world: World, rng: random.Random) -> Iterator[None]:
     """Cut the link between two masters, sometimes in one direction only."""
-    one, other = rng.sample([0, 1, 2], 2)
+    one, other = rng.sample(_peers(world), 2)
     world.network.cut((one, other), *([(other, one)] if rng.random() < 0.7 else []))
     yield
     world.network.heal(drop=rng.random() < 0.5)
@@ -222,7 +232,7 @@ FAULTS: list[Fault] = [
     leader_killed, follower_killed, leader_stopped, follower_stopped, leader_killed_while_another_is_stopped,
     worker_killed, leader_isolated, leader_cut_from_masters, leader_deaf, leader_mute, one_link_cut,
     clients_cut_from_leader, leader_disk_full, follower_damaged, follower_disk_lost, leadership_transferred,
-    client_stopped, client_killed,
+    client_stopped, client_killed, leader_and_follower_cut_from_masters,
 ]  # fmt: skip
 
 

@@ -5,7 +5,8 @@ silently holds back its data and delivers it after healing.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 import msgspec
 
@@ -22,6 +23,7 @@ class Network:
 
     def __init__(self, members: dict[str, int]) -> None:
         self.cut_flows: set[Flow] = set()
+        self._delays_s: dict[Flow | None, float] = {}
         self._members = members
         self._loop = LoopThread("proxy")
         self._healed = asyncio.Event()  # Replaced on every heal.
@@ -37,6 +39,10 @@ class Network:
 
     def cut(self, *flows: Flow) -> None:
         self._loop.call(lambda: self.cut_flows.update(flows))
+
+    def delay(self, seconds: float, *flows: Flow) -> None:
+        """Deliver the data of these flows late from now on, without limiting their throughput."""
+        self._loop.call(lambda: self._delays_s.update(dict.fromkeys(flows, seconds)))
 
     def heal(self, *, drop: bool = False) -> None:
         """Heal all links. With `drop`, abort the connections that were cut, as a long partition would."""
@@ -81,13 +87,19 @@ class Network:
                 if not is_back:
                     link.learn(data, self._members)
                 await self._pass(link, is_back)
-                writer.write(data)
+                self._deliver(link, is_back, partial(writer.write, data))
                 await writer.drain()
         except OSError:
             pass
         finally:
             await self._pass(link, is_back)  # A cut also holds back the EOF.
-            writer.close()
+            self._deliver(link, is_back, writer.close)
+
+    def _deliver(self, link: "_Link", is_back: bool, action: Callable[[], None]) -> None:
+        if delay_s := self._delays_s.get(link.back if is_back else link.there):
+            asyncio.get_running_loop().call_later(delay_s, action)
+        else:
+            action()
 
     async def _pass(self, link: "_Link", is_back: bool) -> None:
         while (link.back if is_back else link.there) in self.cut_flows:

@@ -16,18 +16,27 @@ from tests.faults.linearizability.background import Jobs, Watch
 from tests.faults.linearizability.faults import FAULTS, chaos
 from tests.faults.linearizability.world import world
 from tests.support.crash_cluster import make_text
+from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
 
 SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "1"))  # Rounded up to whole rounds of all faults, 45 s each.
 SEED = os.environ.get("JOBRUNNER_SEED") or str(random.SystemRandom().randrange(1_000_000))
 
 
 @pytest.mark.timeout(SECONDS * 2 + 360)
-def test_guarantees_hold_under_chaos(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("masters", "settings"),
+    [
+        pytest.param(3, RAFT, id="raft"),
+        pytest.param(3, PAXOS, id="paxos"),
+        pytest.param(5, FLEXIBLE, id="flexible", marks=pytest.mark.extended),
+    ],
+)
+def test_guarantees_hold_under_chaos(tmp_path: Path, masters: int, settings: dict[str, object]) -> None:
     """Combines the faults that other tests cover individually."""
     again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest {Path(__file__).name}"
     print(f"to repeat: {again}")
     text = make_text(tmp_path / "in", files=8, lines=60, slow=2)
-    with world(tmp_path, seed=SEED) as running:
+    with world(tmp_path, seed=SEED, masters=masters, settings=settings) as running:
         for _ in range(3):
             running.start_client()
         watch, jobs = Watch(running.cluster.directory), Jobs(running.cluster.directory, text, tmp_path)

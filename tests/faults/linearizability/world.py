@@ -87,7 +87,8 @@ class World:
         def has_joined() -> bool:
             info = self.cluster.status()
             roles = sorted(one.role for one in info.masters)
-            return lost.member not in {one.member for one in info.masters} and roles[-1] == "leader" and len(roles) == 3
+            is_whole = roles[-1] == "leader" and len(roles) == len(self.cluster.masters)
+            return is_whole and lost.member not in {one.member for one in info.masters}
 
         wait_until(
             lambda: self.cluster.cluster.master(master_id).member != lost.member, what="a new member's directory"

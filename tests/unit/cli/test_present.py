@@ -13,6 +13,11 @@ from jobrunner.protocol.views import job_view
 from tests.support.cli_fakes import JOB, cluster_info, status_of
 
 
+def test_raft_cluster_info_has_no_field_that_older_clients_reject() -> None:
+    assert "consensus" not in msgspec.to_builtins(cluster_info())
+    assert "consensus: raft; commit quorum 2 and election quorum 2 of 2 masters" in cluster_text(cluster_info())
+
+
 def test_status_json_matches_contract() -> None:
     """User scripts depend on these keys, which `run`, `wait` and `status` all print."""
     assert json.loads(to_json(job_view(status_of(JobState.FAILED)))) == {
@@ -87,7 +92,7 @@ def test_running_job_has_null_end_time_and_error() -> None:
 def test_cluster_json_matches_contract() -> None:
     """Monitoring tools depend on it. A master that is down stays in the list."""
     found = json.loads(to_json(cluster_object(cluster_info())))
-    assert list(found) == ["cluster_id", "leader", "epoch", "masters", "workers", "jobs"]
+    assert list(found) == ["cluster_id", "leader", "epoch", "masters", "workers", "jobs", "consensus"]
     assert found["masters"][1] == {
         "id": 1,
         "member": "b" * 32,

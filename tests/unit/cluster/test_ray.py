@@ -105,10 +105,11 @@ def test_master_is_assigned_bundle_on_node_with_its_directory() -> None:
 
 def test_quorum_survival_of_single_node_loss() -> None:
     """Three masters on one node would give a false sense of redundancy."""
-    assert survives_node_loss(["a", "b", "c"])
-    assert not survives_node_loss(["a", "a", "b"])
-    assert survives_node_loss(["a", "a", "b", "b", "c"])
-    assert not survives_node_loss(["a"])
+    assert survives_node_loss(["a", "b", "c"], 2)
+    assert not survives_node_loss(["a", "a", "b"], 2)
+    assert survives_node_loss(["a", "a", "b", "b", "c"], 3)
+    assert not survives_node_loss(["a", "a", "b", "b", "c"], 4)
+    assert not survives_node_loss(["a"], 1)
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.errors import SpecError
+from jobrunner.errors import Denied, SpecError
 from jobrunner.ids import MemberId
 from jobrunner.rpc.connection import Connection
+from jobrunner.rpc.dialing import connect
 from jobrunner.rpc.peers import PeerLinks
+from jobrunner.spec.settings import ClusterSection
 from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, EchoRequest, Recorder, run, serving, until
 
 A, B, C = (MemberId(letter * 32) for letter in "abc")
@@ -194,5 +196,23 @@ def test_incoming_message_on_outgoing_link_is_rejected() -> None:
             next(peer for peer in handler.opened if peer.role == "master").push(EchoRequest("psst"))
             await until(lambda: heard.lost == [B])
             await links.close()
+
+    run(main)
+
+
+@pytest.mark.parametrize("section", [ClusterSection(consensus="paxos"), ClusterSection(commit_quorum=2)])
+def test_master_with_other_consensus_rules_is_rejected(section: ClusterSection) -> None:
+    """Appends look the same in both protocols. Clients need not know the rules."""
+
+    async def main() -> None:
+        options: dict[str, Any] = {
+            "cluster_id": CLUSTER, "cluster_token": TOKEN, "identity": A, "decode": bytes, "timeout_s": 60,
+            "settings": msgspec.structs.replace(SETTINGS, cluster=section),
+        }  # fmt: skip
+        async with serving(Recorder(), identity=B) as server:
+            for role in ("master", "bulk"):
+                with pytest.raises(Denied, match=r"cluster\.consensus"):
+                    await connect(server.address, role=role, **options)
+            await (await connect(server.address, role="client", **options)).close()
 
     run(main)

@@ -25,6 +25,7 @@ from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.dialing import new_session
 from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.transfer import BlobId, download, post
+from jobrunner.spec.settings import ClusterSection, Settings
 from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, Recorder, decode, run, until
 
 DATA = os.urandom(1_200_000)
@@ -36,7 +37,8 @@ LIMITED = replace(SETTINGS, limits=replace(SETTINGS.limits, job_data_bytes_max=2
 class Masters:
     """Three stores that see the same state."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, settings: Settings) -> None:
+        self.settings = settings
         self.home, self.http = home, new_session(TOKEN)
         self.state: Any = SimpleNamespace(active={}, jobs={})
         self.voters: list[Member] = []
@@ -47,7 +49,7 @@ class Masters:
     def store(self, number: int) -> LargeBlobs:
         directory = self.home / f"host-{number}/master-{number}"
         directory.mkdir(parents=True, exist_ok=True)
-        config = MasterConfig(CLUSTER, TOKEN, directory, number, MemberId(str(number) * 32), {}, LIMITED)
+        config = MasterConfig(CLUSTER, TOKEN, directory, number, MemberId(str(number) * 32), {}, self.settings)
         return LargeBlobs(config, self.http, state=lambda: self.state, voters=lambda: self.voters)
 
     def copies(self) -> list[Path]:
@@ -66,8 +68,8 @@ class Masters:
 
 
 @contextlib.asynccontextmanager
-async def started(home: Path) -> AsyncIterator[Masters]:
-    masters = Masters(home)
+async def started(home: Path, settings: Settings = LIMITED) -> AsyncIterator[Masters]:
+    masters = Masters(home, settings)
     for number in range(3):
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=LIMITED, handler=Recorder())
         masters.servers.append(server)
@@ -167,3 +169,17 @@ async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
         await post(stranger, address, f"{BLOB.route}/replicate")
     await stranger.close()
     assert not [path for path in masters.home.rglob("*") if path.is_file()]
+
+
+def test_upload_needs_only_a_commit_quorum(tmp_path: Path) -> None:
+    """Otherwise two of five masters could commit a job but not accept its data."""
+
+    async def main() -> None:
+        flexible = replace(LIMITED, cluster=ClusterSection(consensus="paxos", commit_quorum=2))
+        async with started(tmp_path, flexible) as masters:
+            await masters.servers[2].stop()
+            masters.voters += [Member(MemberId(str(n) * 32), n, masters.voters[2].address) for n in (3, 4)]
+            await masters.upload()
+            assert [path.read_bytes() for path in masters.copies()] == [DATA] * 2
+
+    run(main)

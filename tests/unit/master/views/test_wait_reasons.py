@@ -8,7 +8,7 @@ from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSessio
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.tasks import COMMIT_KINDS
 from jobrunner.master.views.jobs import job_status
-from jobrunner.master.views.wait_reasons import NO_MAJORITY, WaitReason, wait_reason, without_majority
+from jobrunner.master.views.wait_reasons import NO_QUORUM, WaitReason, wait_reason, without_quorum
 from jobrunner.protocol.client import JobAhead
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import CommitTaskDone, Failed
@@ -104,11 +104,11 @@ def test_reason_reports_missing_quorum(cluster: FakeCluster) -> None:  # noqa: F
     """With --stale any master responds, and its state may be out of date."""
     cluster.submit()
     status = job_status(cluster.state, cluster.state.jobs[JOB])
-    assert without_majority(status).waiting_for == NO_MAJORITY
+    assert without_quorum(status).waiting_for == NO_QUORUM
     cluster.propose(Kill(JOB, ""))
     assert wait_reason(cluster.state, cluster.state.jobs[JOB]) is None
     ended = job_status(cluster.state, cluster.state.jobs[JOB])
-    assert without_majority(ended) == ended
+    assert without_quorum(ended) == ended
 
 
 def test_reason_for_full_queue_names_jobs_in_that_queue() -> None:
