@@ -336,6 +336,7 @@ def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
     temporary.mkdir()
     words = ["run", f"{JOBS}:slow_reduce", str(field.text.directory), "--output", str(output), "--slots", "2",
              "--set", "input.split_files_max=1", "--set", f"session.ttl_ms={int(1000 * TTL_S)}",
+             "--set", f"cluster.consensus={field.cluster.cluster.file.consensus}",
              "--param", f"reduce_gate={gate}"]  # fmt: skip
     for name, value in params.items():
         words += ["--param", f"{name}={value}"]
