@@ -9,6 +9,7 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
+from jobrunner.cluster.directory import ClusterFile
 from jobrunner.rpc.channel import PROTOCOL, Hello
 
 ANSWER_S = 30.0
@@ -45,12 +46,14 @@ def unauthenticated_payloads() -> list[bytes]:
     ]
 
 
-def authenticated_frames(cluster_id: str, member: str, bomb: Path, frame_bytes_max: int) -> list[list[bytes]]:
+def authenticated_frames(cluster: ClusterFile, member: str, bomb: Path, frame_bytes_max: int) -> list[list[bytes]]:
     """Return authenticated sequences: an opening frame, then one that must close the connection."""
-    encode = msgspec.msgpack.encode
+    encode, cluster_id = msgspec.msgpack.encode, cluster.cluster_id
     pickled = pickle.dumps(_Bomb(bomb))
     client = encode(Hello(PROTOCOL, cluster_id, "client", "", "hostile"))
-    peer = encode(Hello(PROTOCOL, cluster_id, "master", member, "hostile"))
+    peer = encode(
+        Hello(PROTOCOL, cluster_id, "master", member, "hostile", consensus=(cluster.consensus, cluster.commit_quorum))
+    )
     return [
         [os.urandom(100)],
         [pickled],
@@ -60,7 +63,7 @@ def authenticated_frames(cluster_id: str, member: str, bomb: Path, frame_bytes_m
         [client, pickled],
         [client, b"x" * (frame_bytes_max + 1)],
         [client, encode([[3, {"type": "no such message"}]])],
-        [peer, encode([[3, "no message of Raft's"]])],
+        [peer, encode([[3, "no consensus message"]])],
         [peer, encode([[3, msgspec.Raw(b"\xc1")]])],
     ]
 

@@ -302,7 +302,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
         assert not logged_since(log, before), "an unauthenticated client could fill the disk with log messages"
         other = running.cluster.masters[(leader + 1) % 3].member
         limit = running.cluster.cluster.settings().limits.frame_bytes_max
-        frames = hostile.authenticated_frames(client.cluster().cluster_id, other, bomb, limit)
+        frames = hostile.authenticated_frames(running.cluster.cluster.file, other, bomb, limit)
         for each in frames:
             asyncio.run(hostile.send_frames(daemon.listen, token, each))
         assert put(client, "hostile", "after")
