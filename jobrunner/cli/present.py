@@ -275,11 +275,13 @@ def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
     """Return the text of `jobrunner cluster status`."""
     jobs = ", ".join(f"{count} {state}" for state, count in info.jobs.items() if count) or "none"
     leader = "no leader" if info.leader is None else f"master {info.leader} is the leader"
+    consensus = cluster_view(info).consensus
     return "\n".join(
         [
             f"cluster {info.cluster_id}: {leader} (epoch {info.epoch})",
             masters_text(info),
-            consensus_text(cluster_view(info).consensus),
+            consensus_text(consensus),
+            *_election_warning(info, consensus),
             workers_text(info),
             f"jobs: {jobs}",
             *(ray_lines(ray) if ray is not None else []),
@@ -304,6 +306,17 @@ def consensus_text(view: ConsensusView) -> str:
             f"  no acknowledged write is lost with {_counted(view.lost_disks_max, 'lost disk')}",
         ]
     )
+
+
+def _election_warning(info: ClusterInfo, view: ConsensusView) -> list[str]:
+    """Warn if writes succeed but an election would fail, which only a small commit quorum allows."""
+    up = sum(master.role not in ("down", "learner") for master in info.masters)
+    if info.leader is None or not view.commit_quorum <= up < view.election_quorum:
+        return []
+    return [
+        f"  warning: only {up} masters are up, too few to elect a leader: do not stop master {info.leader}; "
+        "start, replace or remove the others"
+    ]
 
 
 def _counted(count: int, noun: str) -> str:

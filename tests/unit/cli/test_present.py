@@ -4,11 +4,12 @@ import io
 import json
 
 import msgspec
+import pytest
 
 from jobrunner.cli.display import LiveDisplay, PlainDisplay
 from jobrunner.cli.present import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
 from jobrunner.cli.present import status_text as text_of
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.protocol.client import ConsensusInfo, JobState, JobStatus, MasterInfo
 from jobrunner.protocol.views import job_view
 from tests.support.cli_fakes import JOB, cluster_info, status_of
 
@@ -16,6 +17,15 @@ from tests.support.cli_fakes import JOB, cluster_info, status_of
 def test_raft_cluster_info_has_no_field_that_older_clients_reject() -> None:
     assert "consensus" not in msgspec.to_builtins(cluster_info())
     assert "consensus: raft; commit quorum 2 and election quorum 2 of 2 masters" in cluster_text(cluster_info())
+
+
+@pytest.mark.parametrize(("up", "warns"), [(2, True), (3, True), (4, False), (5, False)])
+def test_cluster_status_warns_if_the_leader_could_not_be_elected_again(up: int, warns: bool) -> None:
+    roles = ["leader", *["follower"] * (up - 1), *["down"] * (5 - up), "learner"]
+    masters = [MasterInfo(n, f"m{n}", f"host:{n}", None, role, 4, 0, 0) for n, role in enumerate(roles)]
+    consensus = ConsensusInfo("paxos", 5, 2, 4, [])
+    info = msgspec.structs.replace(cluster_info(), leader=0, masters=masters, consensus=consensus)
+    assert (f"only {up} masters are up, too few to elect a leader" in cluster_text(info)) == warns
 
 
 def test_status_json_matches_contract() -> None:
