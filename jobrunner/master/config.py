@@ -77,6 +77,8 @@ def check_new_group(section: ClusterSection, masters: int) -> None:
         raise SpecError(f"{found}, unless cluster.consensus is paxos")
     if size == 1:  # Even with one master, since more may be added.
         raise SpecError(f"{found} or at least 2: with 1, a single lost disk would lose acknowledged writes")
+    if size and masters == 1:
+        raise SpecError(f"{found}, since there is only one master")
     if size > most:
         raise SpecError(f"{found} or at most {most}, which is a majority of {masters}")
     if any(master_id >= masters for master_id in preferred_leaders(section)):

@@ -13,7 +13,7 @@ import msgspec
 
 from jobrunner.consensus.core.interfaces import FollowerStatus
 from jobrunner.consensus.core.messages import Member
-from jobrunner.consensus.core.quorums import voters_needed_for_change
+from jobrunner.consensus.core.quorums import quorums_of, voters_needed_for_change
 from jobrunner.consensus.driver import Driver
 from jobrunner.errors import (
     CorruptData,
@@ -184,6 +184,27 @@ class GroupMembership:
             f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
             member=member, voters=len(voters), responsive=responsive,
         )  # fmt: skip
+
+    async def check_election_quorum(self) -> None:
+        """Raise Refused if this leader can commit, but too few voters are responsive to elect a successor.
+
+        A transfer would fail, and each retry of it would block proposals for an election timeout.
+        """
+        section, commit_quorum = self._config.settings.raft, self._config.settings.cluster.commit_quorum
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + section.election_ms / 1000  # A new leader has not heard from its followers yet.
+        while True:
+            self._leading()
+            status = self._driver.status()
+            voters = {one.id for one in status.members.voters}
+            silent_ms = {one.member: one.responded_ms for one in status.followers if one.responded_ms is not None}
+            heard = {self._config.member, *(one for one, silent in silent_ms.items() if silent < section.election_ms)}
+            responsive, quorums = len(voters & heard), quorums_of(len(voters), commit_quorum)
+            if not quorums.commit <= responsive < quorums.election:
+                return
+            if loop.time() >= deadline:
+                raise Refused(f"a new leader needs {quorums.election} masters, but only {responsive} respond")
+            await asyncio.sleep(section.heartbeat_ms / 1000)
 
     # --- automatic replacement ---------------------------------------------------------------------------------------
 

@@ -492,7 +492,10 @@ class MasterServer:
 
     async def transfer(self, master_id: int) -> int:
         self.leading()
-        return self._roster.peers[await self._driver.transfer(self._roster.voter_of(master_id))].master_id
+        target = self._roster.voter_of(master_id)
+        if target != self._config.member:
+            await self.membership.check_election_quorum()
+        return self._roster.peers[await self._driver.transfer(target)].master_id
 
     def _start_task(self, work: Any) -> None:
         task = self._loop.create_task(work)

@@ -71,6 +71,21 @@ def test_two_of_five_masters_commit_and_regain_an_election_quorum(tmp_path: Path
 
 
 @pytest.mark.extended
+def test_transfer_without_an_election_quorum_is_refused(tmp_path: Path) -> None:
+    """Otherwise the client would retry it for a minute, and block most writes meanwhile."""
+    with cluster_for(tmp_path, {**PATIENT, **FLEXIBLE}, masters=5, workers=0) as cluster:
+        leader = cluster.leader().id
+        follower, *others = (master.id for master in cluster.masters if master.id != leader)
+        assert cluster.client.transfer(follower) == follower
+        for master_id in others:
+            cluster.kill_master(master_id)
+        text = jobrunner(cluster.directory, "masters", "transfer", str(leader), status=2)
+        assert "a new leader needs 4 masters, but only 2 respond" in text
+        assert f"do not stop master {follower}" in jobrunner(cluster.directory, "cluster", "status")
+        cluster.client.kv.put("x", "still writable")
+
+
+@pytest.mark.extended
 def test_three_of_five_masters_elect_no_leader_with_commit_quorum_of_two(tmp_path: Path) -> None:
     """They are a majority, but the other two have acknowledged a write that none of them has."""
     with cluster_for(tmp_path, {**PATIENT, **FLEXIBLE}, masters=5, workers=0) as cluster:
