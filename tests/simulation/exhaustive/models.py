@@ -42,14 +42,20 @@ LARGE = {
         for protocol, engine in PROTOCOLS.items()
         for name, model in {
             "3-write": Model(Setup(engine, 3), new_group, "a ab", proposals=1),
+            "3-batches": Model(Setup(engine, 3, batches=True), new_group, "a ab", proposals=1),
             "3-slow-disk": Model(Setup(engine, 3), new_group, "a ab", overlap=1),
             "3-detailed": Model(Setup(engine, 3), new_group, "a", proposals=1, detailed=True),
             "3-removal": Model(Setup(engine, 3), led, "abc", changes=(Remove(A), Remove(C))),
             "4": Model(Setup(engine, 4), new_group, "a ab"),
             "4-removal": Model(Setup(engine, 4), led, "b", changes=(Remove(D),)),
+            "5-missed-promotion-twice": Model(Setup(engine, 5), starts.missed_promotion, "abcde abcde", links="eb ec"),
+            "5-missed-additions-twice": Model(Setup(engine, 5), starts.missed_additions, "abcde abcde", links="cd ce"),
+            "5-missed-promotion-star": Model(Setup(engine, 5), starts.missed_promotion, "abcde", links="ea eb ec ed"),
+            "5-missed-additions-star": Model(Setup(engine, 5), starts.missed_additions, "abcde", links="ca cb cd ce"),
         }.items()
     },
     "raft-3-figure-8": Model(Setup(RaftEngine, 3), new_group, "a b a"),
+    "raft-3-three-elections": Model(Setup(RaftEngine, 3), new_group, "a ab abc"),
     "paxos-3-three-elections": Model(Setup(PaxosEngine, 3), new_group, "a ab abc"),
     "paxos-4-promotion": Model(Setup(PaxosEngine, 4), with_learner, "b", changes=(Promote(D),)),
     "paxos-3-rivals": Model(Setup(PaxosEngine, 3), rivals, "abc"),
