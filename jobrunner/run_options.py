@@ -262,7 +262,9 @@ class LaunchOptions(TypedDict, total=False):
             False,
         ),
     ]
-    masters: Annotated[int, Option(integer(1, 7), "Masters to start for this job.", 3)]
+    masters: Annotated[
+        int | None, Option(integer(1, 7), "Masters to start for this job.", shown_default="cluster.masters, which is 3")
+    ]
     workers: Annotated[int, Option(integer(1, 64), "Workers to start for this job.", 1)]
     slots: Annotated[
         int | None, Option(integer(1, 1024), "Concurrent tasks per worker.", shown_default="CPUs / workers")

@@ -150,8 +150,8 @@ class EmbeddedLauncher:
         self._supervisor = supervisor
         self._pids = pids  # The supervisor and the fork server, both children of this process.
 
-    def start(self, settings: Settings, *, masters: int, workers: int, slots: int) -> EmbeddedCluster:
-        """Create a cluster directory and start its processes.
+    def start(self, settings: Settings, *, masters: int | None, workers: int, slots: int) -> EmbeddedCluster:
+        """Create a cluster directory and start its processes. `masters` overrides the setting.
 
         Raises JobrunnerError, leaving no process running.
         """
@@ -160,10 +160,10 @@ class EmbeddedLauncher:
         path = Path(tempfile.mkdtemp(prefix=PREFIX))
         held = hold(path)
         try:
-            section = msgspec.structs.replace(settings.cluster, masters=masters)
+            section = msgspec.structs.replace(settings.cluster, masters=masters or settings.cluster.masters)
             settings = msgspec.structs.replace(settings, cluster=section)
             directory = create_cluster_dir(path, settings, workers=workers, slots=slots)
-            for master_id in range(masters):
+            for master_id in range(section.masters):
                 directory.init_master(master_id)
             mark_temporary(path)
             self._supervisor.sendall(str(path).encode() + b"\n")

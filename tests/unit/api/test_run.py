@@ -184,7 +184,7 @@ def test_job_run_returns_result_or_raises(masters: FakeMasters, preforked: FakeP
     (tmp_path / "in.txt").write_text("a\n")
     asked = {"input": [tmp_path / "in.txt"], "output": tmp_path / "out"}
     assert JOB.run(**asked, slots=4, workers=2).output == str(tmp_path / "out")
-    assert preforked.started == {"masters": 3, "workers": 2, "slots": 4}
+    assert preforked.started == {"masters": None, "workers": 2, "slots": 4}
     for state, error in ((JobState.FAILED, TaskError), (JobState.KILLED, JobKilled)):
         masters.states = [state]
         masters.jobs.clear()
