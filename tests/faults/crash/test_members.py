@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +27,7 @@ from tests.support.crash_cluster import (
 )
 from tests.support.crash_faults import make_ready
 from tests.support.crash_jobs import slow_reduce
+from tests.support.operator_commands import cluster_of, jobrunner
 
 
 @dataclass(frozen=True)
@@ -75,17 +75,6 @@ def field(shared: Testbed) -> Testbed:
     make_ready(shared.cluster)
     assert len(shared.cluster.masters) == 3
     return shared
-
-
-def jobrunner(directory: Path, *words: str, status: int = 0) -> str:
-    """Run a command, check its exit status and return its combined output."""
-    result = subprocess.run(
-        [sys.executable, "-m", "jobrunner", *words, "--dir", str(directory)],
-        capture_output=True, text=True, timeout=150, check=False,
-    )  # fmt: skip
-    assert result.returncode == status, (words, result)
-    assert "Traceback" not in result.stderr, result.stderr
-    return result.stdout + result.stderr
 
 
 def test_lost_leader_is_replaced_while_job_runs(field: Testbed) -> None:
@@ -252,19 +241,6 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict
         check_counts(status.state, Path(status.output), text)
         maps = next(stage for stage in status.stages if stage.name == "map")
         assert maps.attempts["started"] == maps.tasks, "existing map output was not reused"
-
-
-@contextmanager
-def cluster_of(
-    tmp_path: Path, settings: dict[str, object], *, workers: int = 1, directory: Path | None = None
-) -> Iterator[LocalCluster]:
-    """Start a private cluster whose logs are printed if the test fails."""
-    with LocalCluster(workers=workers, settings=settings, directory=directory or tmp_path / "cluster") as cluster:
-        try:
-            yield cluster
-        except BaseException:
-            print(cluster.logs())
-            raise
 
 
 def kill_all(cluster: LocalCluster) -> None:

@@ -13,9 +13,9 @@ from jobrunner.cluster.local import start_daemons, start_error
 from jobrunner.errors import SpecError
 from jobrunner.protocol.cluster import ConsensusView, cluster_view
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.faults.crash.test_members import cluster_of, jobrunner
 from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, make_text
 from tests.support.crash_jobs import slow_reduce
+from tests.support.operator_commands import cluster_of, jobrunner
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
 
 # With a small commit quorum, a leader that is deposed because the machine is busy may have no successor.

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,8 @@ from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, read_identity
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings_file import parse_settings
+from tests.support.master_logs import write_log
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
-from tests.unit.cluster.test_recovery import write_log
 
 FIVE = [word for number in range(5) for word in ("--address", f"127.0.0.1:{7100 + number}")]
 
@@ -56,7 +57,8 @@ def test_unsafe_or_meaningless_settings_create_no_cluster(
     tmp_path: Path, settings: dict[str, object], said: str
 ) -> None:
     up = ["up", "--masters", "5", "--dir", tmp_path]
-    for words in (["init", tmp_path, *FIVE], up, [*up, "--ray"]):
+    on_ray = [[*up, "--ray"]] if find_spec("ray") else []
+    for words in (["init", tmp_path, *FIVE], up, *on_ray):
         (line,) = command("cluster", *words, *sets(settings), status=2).splitlines()
         assert said in line
         assert not (tmp_path / "cluster.json").exists()

@@ -11,28 +11,15 @@ from jobrunner.cli.app import make_app
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.consensus.core.interfaces import ConsensusSettings
-from jobrunner.consensus.core.messages import Entry as LogEntry
-from jobrunner.consensus.core.messages import EntryKind
-from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, read_identity, replay
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.ids import ClientId, Epoch, MemberId
 from jobrunner.master.group.backup import state_of
-from jobrunner.master.state.commands import (
-    AnyCommand,
-    BeginClient,
-    CommandEntry,
-    RunOperation,
-    StopMaster,
-    encode_entry,
-)
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.protocol.locks import Put, Transact
 from jobrunner.spec.settings import ClusterSection, Settings
 from jobrunner.system import process_started
 from jobrunner.worker.directory import open_directory
+from tests.support.master_logs import NOW_MS, write_log
 
-NOW_MS = 1_800_000_000_000
 SETTINGS = Settings(cluster=ClusterSection(masters=3))
 
 
@@ -51,19 +38,6 @@ def make(path: Path, *, odd: int | None = None) -> ClusterDir:
         daemon.joins = daemon.id == 1  # Simulate an added or replacement master.
     cluster.write()
     return cluster
-
-
-def write_log(cluster: ClusterDir, master_id: int, *, keys: int, stops: str = "") -> None:
-    commands: list[AnyCommand] = [BeginClient("k", "k", 1000)]
-    commands += [RunOperation(ClientId(1), n + 1, 1, Transact([], [Put(f"key{n}", b"v")], [])) for n in range(keys)]
-    if stops and keys == 3:
-        commands.append(StopMaster(MemberId(stops), 4, "another hash"))
-    store = Store.open(str(cluster.path / f"master-{master_id}"), ConsensusSettings())
-    for index, command in enumerate(commands, 2):
-        data = encode_entry(CommandEntry(1, NOW_MS - 1000, Epoch(2), command))
-        store.write(Save(HardState(2, None, 1), (LogEntry(index, 2, EntryKind.DATA, data),)))
-    store.sync()
-    store.close()
 
 
 def keys_of(path: Path) -> list[str]:
