@@ -160,3 +160,10 @@ def gc(tmp: Path, *words: str) -> str:
         [sys.executable, "-m", "jobrunner", "gc", *words], capture_output=True, text=True, check=True,
         env={**os.environ, "TMPDIR": str(tmp), "XDG_CACHE_HOME": f"{tmp}-cache"},  # It also deletes finished work.
     ).stdout  # fmt: skip
+
+
+def test_number_of_masters_follows_the_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("JOBRUNNER_CLUSTER__MASTERS", "1")
+    with embedded(tmp_path, map_s=30) as run:
+        run.wait_running()
+        assert [path.name for path in tmp_path.glob("tmp/*/master-*")] == ["master-0"]

@@ -71,13 +71,7 @@ class Graph:
         self._phases: dict[Hashable, Phase] = {}
         self._conflicts: list[int] = []  # Sets of facts that break an invariant.
         self._candidates = model.candidates.split()
-        self._stale: dict[tuple[MemberId, int], int] = {}  # The messages to a member from before a term.
-        self._stale_forms: dict[int, int] = {}
         group = model.start(model.setup)
-        self._one_configuration = not model.changes and all(
-            engine.voters.keys() == group.engines.keys() and engine.membership.index == 1
-            for engine in group.engines.values()
-        )
         self.inputs = dict.fromkeys(group.engines, 0)  # The actions of each member, and the messages to it.
         self._commit_index = group.commit_index
         term = max(engine.term for engine in group.engines.values())
@@ -102,19 +96,6 @@ class Graph:
                     node.steps[step] = node.steps.get(step, 0) | bit
         node.tried |= inputs
         return node.steps
-
-    def inputs_in(self, phase: Phase, history: int) -> int:
-        """Return the inputs of a member in `phase`, with each message of an earlier term in its `stale_form`."""
-        inputs = history & self.inputs[phase.member]
-        stale = inputs & self._stale.get((phase.member, phase.term), 0)
-        if stale not in self._stale_forms:
-            forms = [
-                Delivery(phase.member, one.sender, form)
-                for one in map(self.items.get, bits(stale))
-                if (form := member.stale_form(one.message, one_configuration=self._one_configuration))
-            ]
-            self._stale_forms[stale] = self._mask(tuple(forms))
-        return inputs ^ stale | self._stale_forms[stale]
 
     def spend(self, spent: Spent, move: Move | None) -> Spent | None:
         """Return what is spent after `move`, or None if it exceeds the bounds."""
@@ -143,15 +124,7 @@ class Graph:
             state, entries = local.disk
             phase = self._phases.setdefault((name, state.term, state.vote, entries), Phase(name, local))
             node = self.nodes[local] = Node(local, phase)
-            if (name, state.term) not in self._stale:
-                self._stale[name, state.term] = sum(
-                    bit for bit in bits(self.inputs[name]) if self._is_stale(self.items[bit], name, state.term)
-                )
         return node
-
-    def _is_stale(self, item: Input, name: MemberId, term: int) -> bool:
-        is_older = isinstance(item, Delivery) and item.member == name and item.message.term < term
-        return is_older and not self.model.detailed
 
     def _mask(self, items: tuple[Input | Fact, ...]) -> int:
         mask = 0
@@ -164,8 +137,6 @@ class Graph:
         self.items[bit] = item
         if isinstance(item, Action | Delivery):
             self.inputs[item.member] |= bit
-            for name, term in self._stale:
-                self._stale[name, term] |= bit * self._is_stale(item, name, term)
         else:
             self.facts |= bit
             self._conflicts += [bit | other for other in bits(self.facts) if broken_invariant(item, self.items[other])]

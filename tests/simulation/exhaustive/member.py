@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.consensus.core import leader
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.membership import Change
-from jobrunner.consensus.core.messages import Append, Entry, Heartbeat, Message
+from jobrunner.consensus.core.messages import Entry, Message
 from jobrunner.consensus.core.progress import Progress, ProgressState
 from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.core.roles import Follower, Leader
@@ -26,11 +26,10 @@ from jobrunner.errors import Refused, Unavailable
 from jobrunner.ids import MemberId
 from jobrunner.paxos import prepare
 from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.paxos.messages import BallotReply, BallotRequest, Prepare
+from jobrunner.paxos.messages import BallotReply, BallotRequest
 from jobrunner.paxos.state import Electing
 from jobrunner.raft import catch_up, elections
 from jobrunner.raft.engine import RaftEngine
-from jobrunner.raft.messages import PreVoteRequest, VoteRequest
 from jobrunner.raft.state import Candidate, PreCandidate
 from tests.simulation.exhaustive.frozen import Frozen, freeze, thaw
 from tests.simulation.exhaustive.model import Committed, Elected, Fact, Failed, Model
@@ -144,19 +143,6 @@ def coarsen(me: Engine) -> None:
     if isinstance(me, RaftEngine) and me.donors:
         asked = me.voters if elections.may_campaign(me) else ()
         me.donors = {donor: me.donors[donor] for donor in catch_up.donors(me)[-1:] if donor not in asked}
-
-
-def stale_form(message: Message, *, one_configuration: bool) -> Message | None:
-    """Return a message with the same effect as `message` on a member in a later term, or None if it has no effect.
-
-    Such a member only answers requests, with its own term. The end of the sender's log matters if the sender may be
-    outside the member's configuration, or may be a donor that `coarsen` remembers.
-    """
-    if isinstance(message, Append | Heartbeat):
-        return Heartbeat(0, 0)
-    if not isinstance(message, PreVoteRequest | VoteRequest | Prepare):
-        return None
-    return type(message)(0, 0, 0) if one_configuration else type(message)(0, message.last_index, message.last_term)
 
 
 def local_of(model: Model, me: Engine, disk: Disk) -> Local:

@@ -23,7 +23,7 @@ class Model(msgspec.Struct, frozen=True):
     changes: tuple[Change, ...] = ()  # A leader may make one of these.
     links: str = ""  # The links that work, such as "ab ac". By default all do.
     overlap: int = 0  # Inputs that a member may handle while a save is in flight.
-    detailed: bool = False  # Turns off `member.coarsen` and `member.stale_form`.
+    detailed: bool = False  # Turns off `member.coarsen`.
     commits: bool = True  # Whether some schedule commits a new entry.
 
     @property

@@ -129,30 +129,22 @@ class _Search:
 
     def _add(self, state: State) -> None:
         rivals = self.largest.setdefault((state.spent, *[closure.phase for closure in state.members]), [])
-        self._merge_stale_messages(state)
         if any(rival.contains(state) for rival in rivals):  # A rival is closed, so it contains the closure too.
             return
         before = None
         while before != state.history:
             before = state.history
             for position, closure in enumerate(state.members):
-                inputs = self.graph.inputs_in(closure.phase, state.history)
+                inputs = state.history & self.graph.inputs[closure.phase.member]
                 if inputs != closure.inputs:
                     closed = state.members[position] = self._closure(closure.phase, closure.nodes, inputs)
                     state.history |= closed.outputs
-        self._merge_stale_messages(state)
         for rival in rivals:
             rival.dropped = state.contains(rival)
         rivals[:] = [*(rival for rival in rivals if not rival.dropped), state]
         self._added += 1
         rank = sum(state.spent) + sum(closure.phase.rank for closure in state.members)
         heapq.heappush(self._queue, (rank, self._added, state))
-
-    def _merge_stale_messages(self, state: State) -> None:
-        history = state.history & self.graph.facts
-        for closure in state.members:
-            history |= self.graph.inputs_in(closure.phase, state.history)
-        state.history = history
 
     def _close(self, phase: Phase, start: int, inputs: int) -> Closure:
         nodes, outputs = start, 0
