@@ -36,6 +36,10 @@ _ERRNOS = {
     "NSQuotaExceededException": errno.EDQUOT,
 }  # fmt: skip
 
+# A client's destructor waits for the client's threads, so it must never run in a fork. fsspec keeps file systems for
+# the life of a process too, but releases them in every fork.
+_clients: list[Any] = []
+
 
 class NativeHdfs(BaseFileSystem):
     """An HDFS cluster. `server` is a URL without a path. `settings` are Hadoop's, and override its configuration files.
@@ -61,6 +65,7 @@ class NativeHdfs(BaseFileSystem):
             super().__init__(host, port, **(_SINGLE_NAME_NODE if port else {}) | self._settings)
         except RuntimeError as error:
             raise ValueError(f"{error}: name the NameNode, as in hdfs://host:8020/, or set HADOOP_CONF_DIR") from error
+        _clients.append(self.client)
         self.client: Any = _PatientClient(self.client, server)
 
     @classmethod

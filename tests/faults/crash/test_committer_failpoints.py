@@ -1,6 +1,7 @@
 """Each commit step is killed or failed at each failpoint and then retried, while a concurrent reader watches."""
 
 import errno
+import gc
 import os
 import signal
 import threading
@@ -41,6 +42,7 @@ def by_signal(name: str, steps: Callable[[], None]) -> None:
     child = os.fork()
     if child == 0:
         try:
+            gc.disable()  # The garbage of earlier tests may have finalizers that wait for threads.
             arm(f"{name}=kill")
             steps()
         finally:

@@ -1,6 +1,8 @@
 """Real HDFS through hdfs:// and webhdfs://, with kills and restarts. The unit tests' fakes must behave like it."""
 
+import gc
 import os
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -394,3 +396,11 @@ def test_refused_publication_is_withdrawn_despite_crashes(bed: Testbed, path: st
     assert handle.ended(200, cleanup=True).state == JobState.FAILED and bed.faults.fired("commit.retract.after")
     tree = open_tree(bed.hdfs.urls["hdfs"])[0]
     assert (tree.list(os.path.dirname(path)), tree.list(path)) == (["out"], ["foreign"])
+
+
+def test_client_outlives_the_cache_that_a_fork_clears() -> None:
+    """A fork, such as that of a map function's process pool, must not run the client's destructor."""
+    client = weakref.ref(open_filesystem("hdfs://localhost:1/")[0].client._client)
+    native_hdfs.NativeHdfs.clear_instance_cache()
+    gc.collect()
+    assert client() is not None
