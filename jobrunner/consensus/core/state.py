@@ -24,6 +24,15 @@ class RandomSource(Protocol):
     def randint(self, a: int, b: int, /) -> int: ...
 
 
+def quorums_in(log: Log, commit_index: int, commit_quorum: int) -> Quorums:
+    """Return the quorums among the latest voters of a log that is known to be committed up to `commit_index`."""
+    latest = log.memberships.current
+    if not commit_quorum or latest.index <= commit_index:
+        return quorums_of(len(latest.voters), commit_quorum)
+    before = log.memberships.at(latest.index - 1).voters or latest.voters
+    return quorums_during_change(len(before), len(latest.voters), commit_quorum)
+
+
 class MemberState:
     """The state of one member. Only the rules modify it; the driver reads it."""
 
@@ -79,11 +88,7 @@ class MemberState:
     @property
     def quorums(self) -> Quorums:
         """The quorums that this member must use now, among `voters`."""
-        latest, commit_quorum = self.membership, self.settings.commit_quorum
-        if not commit_quorum or latest.index <= self.commit_index:
-            return quorums_of(len(latest.voters), commit_quorum)
-        before = self.log.memberships.at(latest.index - 1).voters or latest.voters
-        return quorums_during_change(len(before), len(latest.voters), commit_quorum)
+        return quorums_in(self.log, self.commit_index, self.settings.commit_quorum)
 
     @property
     def leader(self) -> MemberId | None:

@@ -41,9 +41,9 @@ import msgspec
 from jobrunner.consensus.core.interfaces import DEFAULT_RULES, ConsensusSettings, Rules
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member, first_entry
-from jobrunner.consensus.core.quorums import quorums_during_change
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.consensus.core.state import quorums_in
 from jobrunner.consensus.storage.segment import (
     FRAME_BYTES,
     HEADER_BYTES,
@@ -577,7 +577,5 @@ def _summarize(store: Store) -> LogSummary:
     begun_at = store.snapshot.index if store.snapshot is not None else 1
     took_part = log.last_index > begun_at or state.vote is not None or state.term > log.last_term
     term = max(state.term, log.last_term)
-    changed_at = log.memberships.current.index
-    before = log.memberships.at(changed_at - 1).voters if changed_at > state.commit else voters
-    election = quorums_during_change(len(before or voters), len(voters), store.identity.rules.commit_quorum).election
+    election = quorums_in(log, state.commit, store.identity.rules.commit_quorum).election
     return LogSummary(store.identity, term, log.last_term, log.last_index, state.commit, voters, took_part, election)

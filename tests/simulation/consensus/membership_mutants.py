@@ -62,6 +62,7 @@ def effective_on_commit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MemberState, "membership", property(membership))
     patch.setattr(MemberState, "voters", property(lambda me: membership(me).voters))
     patch.setattr(MemberState, "members", property(lambda me: membership(me).members))
+    patch.setattr(MemberState, "quorums", property(lambda me: quorums_of(len(me.voters), me.settings.commit_quorum)))
     patch.setattr(leader, "advance_commit", advance_commit)
 
 
