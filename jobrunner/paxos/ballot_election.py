@@ -31,7 +31,7 @@ HANDOVER_TIMEOUTS = 10  # Election timeouts between a leader's offers to a prefe
 
 def start(me: PaxosState) -> None:
     """Start looking for a leader."""
-    if not me.can_promise:
+    if not me.can_join_election:
         me.role = Follower(me.now_ms + me.settings.heartbeat_ms)
         return
     me.replies.clear()
@@ -56,7 +56,7 @@ def request_ballot(me: PaxosState, member: MemberId) -> None:
 
 
 def on_request(me: PaxosState, sender: MemberId) -> None:
-    if not me.can_promise:  # A reply would count toward the quorum of a handover.
+    if not me.can_join_election:  # A reply would count toward the quorum of a handover.
         return
     role = me.role
     available = isinstance(role, Follower | Electing) and not me.has_live_leader()
@@ -125,7 +125,7 @@ def _rank(me: PaxosState, voters: Sequence[Member]) -> list[MemberId]:
 
 
 def _is_quorum_connected(me: PaxosState, voters: list[MemberId], quorum: int, peers: Sequence[MemberId]) -> bool:
-    return me.can_promise and me.member in voters and 1 + sum(peer in voters for peer in peers) >= quorum
+    return me.can_join_election and me.member in voters and 1 + sum(peer in voters for peer in peers) >= quorum
 
 
 def _take_ballot(me: PaxosState, ranked: list[MemberId]) -> None:

@@ -157,7 +157,7 @@ def advance(me: PaxosState, role: Preparing) -> None:
 
 def has_quorum(me: PaxosState, role: Preparing) -> bool:
     """Return whether an election quorum has promised logs that the local log covers."""
-    if me.member not in me.voters or (me.durable.term, me.durable.vote) != (me.term, me.member):
+    if me.member not in me.voters or not me.has_durable_own_vote:
         return False
     covered = sum(member in me.voters and promise.end <= me.log_end for member, promise in role.promises.items())
     return 1 + covered >= me.quorums.election

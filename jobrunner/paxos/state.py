@@ -44,8 +44,3 @@ class PaxosState(MemberState):
     def log_end(self) -> tuple[int, int]:
         """The local counterpart of `Report.end`."""
         return self.log.last_term, self.log.last_index
-
-    @property
-    def can_promise(self) -> bool:
-        """False while a snapshot is about to replace the log, or while the disk hangs."""
-        return not (self.installing or self.is_save_stalled())

@@ -48,7 +48,7 @@ def may_campaign(me: RaftState) -> bool:
 
     While a snapshot is being installed, the log and its configuration are about to be replaced.
     """
-    if me.installing or me.is_save_stalled():
+    if not me.can_join_election:
         return False
     membership = me.membership
     if me.member in membership.voters:
@@ -63,7 +63,7 @@ def pre_vote_recipients(me: RaftState) -> list[MemberId]:
 
 
 def start_pre_vote(me: RaftState) -> None:
-    if me.installing or me.is_save_stalled() or not (may_campaign(me) or catch_up.donors(me)):
+    if not me.can_join_election or not (may_campaign(me) or catch_up.donors(me)):
         me.role = Follower(me.election_deadline())
         return
     me.role = PreCandidate(me.election_deadline(), {me.member: True})
@@ -209,7 +209,7 @@ def on_vote_reply(me: RaftState, sender: MemberId, message: VoteReply) -> None:
 
 def count_own_vote(me: RaftState, role: Candidate) -> None:
     """Count the candidate's own vote if it is durable."""
-    if (me.durable.term, me.durable.vote) == (me.term, me.member):
+    if me.has_durable_own_vote:
         role.votes[me.member] = True
         count_votes(me, role)
 

@@ -158,6 +158,16 @@ class MemberState:
         """True while a snapshot replaces the log. Until it is saved, nothing may be applied or read from the log."""
         return self.received_snapshot is not None
 
+    @property
+    def can_join_election(self) -> bool:
+        """False while a snapshot is about to replace the log, or while the disk hangs."""
+        return not (self.installing or self.is_save_stalled())
+
+    @property
+    def has_durable_own_vote(self) -> bool:
+        """True once this member's vote for itself in the current term is saved."""
+        return (self.durable.term, self.durable.vote) == (self.term, self.member)
+
     def is_save_stalled(self) -> bool:
         return self.saving is not None and self.now_ms - self.saving_since_ms >= self.settings.sync_hang_ms
 

@@ -314,7 +314,7 @@ class ConsensusWorld:
 
     def take_ballot(self, node: Node) -> None:
         """Let a member prepare its next ballot. Safety must not depend on ballot leader election."""
-        if node in self.awake() and isinstance(node.engine, PaxosEngine) and node.engine.can_promise:
+        if node in self.awake() and isinstance(node.engine, PaxosEngine) and node.engine.can_join_election:
             node.engine.become_follower(None)
             prepare.start(node.engine, node.engine.term + 1, tuple(self.nodes))
             self.mark("ballot taken without an election")
