@@ -4,13 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.consensus.core import suffix
-from jobrunner.consensus.core.messages import Message
 from jobrunner.consensus.core.quorums import Quorums, quorums_of
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.ids import MemberId
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.paxos.messages import Promise
 from jobrunner.raft import catch_up, elections
+from tests.simulation.consensus.paxos_mutants import promise_of_an_old_ballot
 
 
 def copy_keeps_term(patch: pytest.MonkeyPatch) -> None:
@@ -44,16 +41,6 @@ def quorums_not_enlarged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MemberState, "quorums", property(lambda me: quorums_of(len(me.voters), me.settings.commit_quorum)))
 
 
-def old_promise_counts(patch: pytest.MonkeyPatch) -> None:
-    """A candidate counts a delayed promise for one of its earlier ballots."""
-    real = PaxosEngine.on_election_message
-
-    def on_election_message(me: PaxosEngine, sender: MemberId, message: Message) -> None:
-        real(me, sender, replace(message, term=me.term) if isinstance(message, Promise) else message)
-
-    patch.setattr(PaxosEngine, "on_election_message", on_election_message)
-
-
 def nothing_is_copied(patch: pytest.MonkeyPatch) -> None:
     """Raft without catch-up, which is safe but stalls."""
     patch.setattr(catch_up, "copy_from_donor", lambda me, reply: None)
@@ -65,5 +52,5 @@ UNSAFE = {
     copy_not_rechecked: ["raft-3-rivals"],
     disjoint_quorums: ["paxos-4-flexible-promotion", "paxos-4-flexible-write"],
     quorums_not_enlarged: ["paxos-4-flexible-promotion"],
-    old_promise_counts: ["paxos-3-three-elections"],
+    promise_of_an_old_ballot: ["paxos-3-three-elections"],
 }
