@@ -203,7 +203,7 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
             warnings = ["masters are bound to the nodes that have their directories: if one is permanently lost, "
                         "`cluster down` and `cluster up --ray` place a new master elsewhere"]  # fmt: skip
         cluster.write()
-    nodes = len(alive_nodes())
+    nodes = _nodes_for_masters(cluster)
     if nodes < count:
         warnings.append(
             f"{nodes} nodes for {count} masters: the loss of one node may stop the cluster until it is back"
@@ -254,21 +254,32 @@ def _bound_group(cluster: ClusterDir, group: Any, homes: Mapping[str, set[int]],
     return _new_group(cluster, count, [{NODE_LABEL: at[number]} if number in at else {} for number in range(count)])
 
 
-def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]]) -> Any:
-    from ray.util import placement_group
-
+def _master_bundle(cluster: ClusterDir) -> dict[str, float]:
     section = cluster.settings().ray
     bundle = {"CPU": section.master_milli_cpus / 1000}
     if section.master_memory_bytes:
         bundle["memory"] = section.master_memory_bytes
+    return bundle
+
+
+def _nodes_for_masters(cluster: ClusterDir) -> int:
+    """Count the nodes that are large enough for a master, which excludes a head without CPUs."""
+    needs = _master_bundle(cluster).items()
+    return sum(all(node["Resources"].get(name, 0) >= amount for name, amount in needs) for node in alive_nodes())
+
+
+def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]]) -> Any:
+    from ray.util import placement_group
+
+    section, bundle = cluster.settings().ray, _master_bundle(cluster)
     more = {"lifetime": _lifetime(cluster), **({"bundle_label_selector": selectors} if selectors else {})}
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     deadline = time.monotonic() + timeout_s
     while (left_s := deadline - time.monotonic()) > 0:
-        strict = len(alive_nodes()) >= count and not selectors
+        strict = _nodes_for_masters(cluster) >= count and not selectors
         strategy = "STRICT_SPREAD" if strict else "SPREAD"
         group = placement_group([bundle] * count, strategy, name=group_name(cluster), **more)
-        while (left_s := deadline - time.monotonic()) > 0 and not (strict and len(alive_nodes()) < count):
+        while (left_s := deadline - time.monotonic()) > 0 and not (strict and _nodes_for_masters(cluster) < count):
             if group.wait(min(left_s, _CHECK_S)):
                 return group
         _drop_group(cluster, group)  # Timed out, or too few nodes remain for a strict spread.

@@ -45,6 +45,15 @@ def test_workers_scale_up_with_queue_and_down_when_idle(elastic: RayCluster) -> 
     )  # fmt: skip
 
 
+def test_masters_share_nodes_if_others_are_too_small(nodes: Nodes, tmp_path: Path) -> None:
+    """Ray has four nodes, but its head has no CPUs. Counting it would make `up` wait for a node for each master."""
+    cluster = RayCluster(tmp_path, nodes.address, masters=5, workers=0, settings={})
+    try:
+        assert "warning: 3 nodes for 5 masters" in cluster.up().stderr
+    finally:
+        cluster.down()
+
+
 def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A Ray started for one job is stopped by pid afterwards, regardless of other Ray instances.
 
