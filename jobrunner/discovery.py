@@ -1,4 +1,4 @@
-"""A client connection to the masters that follows leader and membership changes, for `api` and `web`."""
+"""A client connection to the masters that follows leader and membership changes."""
 
 from collections.abc import Sequence
 

@@ -3,7 +3,7 @@
 DIR/cluster.toml  settings                      DIR/token            the cluster's secret (0600)
 DIR/cluster.json  addresses, pids: ClusterFile  DIR/master-N/        a master's log, snapshots and identity
 DIR/lock          held while DIR is modified    DIR/worker-N/        a worker's map output and attempts
-                                                DIR/master-N.old-M/  directories of replaced masters
+DIR/seeds         on Ray: newer addresses       DIR/master-N.old-M/  directories of replaced masters
 """
 
 import fcntl
@@ -37,6 +37,7 @@ from jobrunner.spec.settings_file import dump_toml, read_settings
 from jobrunner.system import process_alive, process_started
 
 CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml"
+SEEDS_FILE = "seeds"
 # Below the ephemeral port range, so a restarted daemon finds its port still free.
 _PORTS = range(20_000, 32_000)
 _LOCK_POLL_S = 0.02
@@ -129,6 +130,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
     path: Path
     file: ClusterFile
     token: str
+    seeds: tuple[str, ...] = ()  # Where the masters were last seen. Ray replaces them without updating every node.
 
     @classmethod
     def read(cls, path: Path) -> "ClusterDir":
@@ -136,13 +138,14 @@ class ClusterDir(msgspec.Struct, frozen=True):
         try:
             file = msgspec.json.decode((path / CLUSTER_FILE).read_bytes(), type=ClusterFile)
             token = (path / TOKEN_FILE).read_text().strip()
+            seeds = (path / SEEDS_FILE).read_text().split() if (path / SEEDS_FILE).exists() else []
         except (FileNotFoundError, NotADirectoryError) as error:
             raise SpecError(f"{path} is not a cluster directory: no {Path(str(error.filename)).name}") from None
         except PermissionError as error:
             raise SpecError(f"{path}: {error.strerror}: {error.filename}") from None
         except msgspec.MsgspecError as error:
             raise SpecError(f"{path / CLUSTER_FILE} is damaged: {error}") from None
-        return cls(path, file, token)
+        return cls(path, file, token, tuple(seeds))
 
     @property
     def cluster_id(self) -> str:
@@ -151,7 +154,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
     @property
     def addresses(self) -> list[str]:
         """The addresses of the masters."""
-        return [daemon.address for daemon in self.file.masters]
+        return list(dict.fromkeys([*(daemon.address for daemon in self.file.masters), *self.seeds]))
 
     def check_original(self) -> None:
         """Raise SpecError if this is a copy of a cluster directory that still exists.

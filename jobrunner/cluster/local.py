@@ -28,9 +28,9 @@ from jobrunner.cluster.directory import (
     locked,
 )
 from jobrunner.cluster.run_directory import mark_kept
+from jobrunner.discovery import connect_masters
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
 from jobrunner.protocol.client import ClusterInfo, GetCluster
-from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.client import MasterClient
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.spec.settings import Settings
@@ -203,13 +203,8 @@ def wait_accepting(cluster: ClusterDir, *, workers: int = 0) -> list[JobrunnerEr
 
 def masters_of(cluster: ClusterDir) -> MasterClient:
     """Return a client for the cluster's masters, which the caller must close."""
-    return MasterClient(
-        tuple(cluster.addresses),
-        cluster_id=cluster.cluster_id,
-        cluster_token=cluster.token,
-        role="client",
-        decode=message_decoder().decode,
-        settings=cluster.settings(),
+    return connect_masters(
+        cluster.addresses, cluster_id=cluster.cluster_id, cluster_token=cluster.token, settings=cluster.settings()
     )
 
 

@@ -32,6 +32,7 @@ from jobrunner.cluster.ray.daemon import (
     home_of,
     is_bootstrapped,
     read_files,
+    record_masters,
     write_files,
 )
 from jobrunner.cluster.ray.head import draining_nodes, import_ray
@@ -100,9 +101,9 @@ class Autoscaler:
             elif self._stopping.wait(_PAUSE_S):
                 return
         while not self._stopping.is_set():
-            cluster = ClusterDir.read(self._home)
             try:
-                asyncio.run(self._scale(cluster))
+                record_masters(self._spec, self._home)
+                asyncio.run(self._scale(ClusterDir.read(self._home)))
             except JobrunnerError as error:
                 logger.warning("cannot reach the masters; not scaling: %s", error)
             except Exception:  # Ray raises various errors while its head is down, so retry.

@@ -31,6 +31,7 @@ import msgspec
 
 from jobrunner.cluster.directory import (
     CLUSTER_FILE,
+    SEEDS_FILE,
     SETTINGS_FILE,
     TOKEN_FILE,
     ClusterDir,
@@ -175,6 +176,24 @@ def files_of_others(spec: DaemonSpec) -> dict[str, bytes]:
     return {}
 
 
+def record_masters(spec: DaemonSpec, home: Path) -> list[str]:
+    """Ask the master actors for their addresses, store them as this node's seeds, and return them.
+
+    The node's cluster.json may list only masters that have since been replaced. Blocks while Ray's head is down.
+    """
+    ray: Any = importlib.import_module("ray")
+    addresses = []
+    for name in spec.siblings:
+        with contextlib.suppress(ValueError, ray.exceptions.RayError, TimeoutError):
+            actor = ray.get_actor(name, namespace=spec.namespace)
+            status: DaemonStatus = ray.get(actor.status.remote(), timeout=_CALL_TIMEOUT_S)
+            addresses += [status.address] if status.address else []
+    if addresses:
+        with contextlib.suppress(OSError):  # The directory was deleted.
+            write_private(home / SEEDS_FILE, "\n".join(addresses).encode())
+    return addresses
+
+
 class DaemonActor:
     """The actor class instantiated by placement.py. All methods are idempotent."""
 
@@ -188,6 +207,7 @@ class DaemonActor:
         is_task_directory = self._spec.role == "worker" and "working_dir" in ray.get_runtime_context().runtime_env
         self._working_directory = Path.cwd() if is_task_directory else self._home
         self._process: subprocess.Popen[bytes] | None = None
+        self._finder: threading.Thread | None = None
         self._starts = 0
         self._status: int | None = None
         self._wanted = threading.Event()
@@ -293,8 +313,10 @@ class DaemonActor:
             if not self.files() and not self._recover_files():
                 return
             began = time.monotonic()
+            known = ClusterDir.read(self._home).addresses
             self._process = self._spawn()
             self._starts += 1
+            self._find_masters(self._process, known)
             self._status = self._process.wait()
             if not self.files() or (self._status == CorruptData.exit_status and self._replace_damaged()):
                 continue
@@ -304,6 +326,21 @@ class DaemonActor:
                 return
             pause_s = _BACKOFF_S if time.monotonic() - began > _BACKOFF_S_MAX else min(2 * pause_s, _BACKOFF_S_MAX)
             self._stopping.wait(pause_s)
+
+    def _find_masters(self, process: "subprocess.Popen[bytes]", known: list[str]) -> None:
+        """Update the seeds, and restart a worker that knows none of them.
+
+        This runs in the background, because daemons must also restart while Ray's head is down.
+        """
+
+        def find() -> None:
+            current = record_masters(self._spec, self._home)
+            if self._spec.role == "worker" and current and not set(current) & set(known):
+                process.terminate()
+
+        if self._finder is None or not self._finder.is_alive():
+            self._finder = threading.Thread(target=find, name="find-masters", daemon=True)
+            self._finder.start()
 
     def _start_new(self, files: dict[str, bytes]) -> None:
         """Write the cluster's files and, for a master, create a new member directory. Workers create their own."""
@@ -377,6 +414,7 @@ class DaemonActor:
             except JobrunnerError as error:
                 logger.warning("master %d is not a voter yet: %s", self._spec.number, error)
                 self._stopping.wait(_BACKOFF_S_MAX)
+                cluster = msgspec.structs.replace(cluster, seeds=tuple(record_masters(self._spec, self._home)))
 
     def _was_restarted(self) -> bool:
         ray: Any = importlib.import_module("ray")

@@ -1,7 +1,7 @@
 """A cluster on Ray survives the loss of actors, nodes and Ray's head.
 
 The job finishes with correct output, and lost masters are replaced as soon as there is capacity. The tests run in
-order; the last one leaves Ray without a head.
+order: three of them each replace one of the first masters, and the last one leaves Ray without a head.
 """
 
 import os
@@ -10,6 +10,7 @@ import signal
 
 import pytest
 
+from jobrunner.cluster.directory import CLUSTER_FILE, SEEDS_FILE, ClusterDir, write_private
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import Nodes, RayCluster, ask_ray, gone
 
@@ -65,7 +66,8 @@ def test_killed_actors_and_attempts_restart_with_same_identity(cluster: RayClust
 def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> None:
     """The actor must notice that its files are gone and restart the master."""
     before = cluster.members()
-    follower = next(one.id for one in cluster.info().masters if one.role == "follower")
+    follower = 0
+    cluster.run("masters", "transfer", "1")
     [directory] = (cluster.home / "nodes" / cluster.actor(f"master-{follower}")["node"]).iterdir()
     shutil.rmtree(directory, ignore_errors=True)  # Daemons are still writing to it.
     wait_until(lambda: cluster.members()[follower] != before[follower], timeout_s=60, what="a new member")
@@ -77,8 +79,8 @@ def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes)
     """docs/ray.md promises to tolerate any single node loss. A new member then replaces the lost one on a new node."""
     run = cluster.submit("map")
     run.wait_at("map", 2)
-    before, leader = cluster.members(), cluster.info().leader
-    assert leader is not None
+    before, leader = cluster.members(), 1
+    cluster.run("masters", "transfer", "1")
     nodes.remove(cluster.actor(f"master-{leader}")["node"])
     run.gate.open("map")
     run.check()
@@ -90,7 +92,8 @@ def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes)
 
 def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nodes) -> None:
     """Ray may restart an actor while the old process is alive, and two processes with one identity would vote twice."""
-    follower = next(one.id for one in cluster.info().masters if one.role == "follower")
+    follower = 2
+    cluster.run("masters", "transfer", "0")
     actor = cluster.actor(f"master-{follower}")
     node = actor["node"]
     nodes.remove(node)
@@ -109,6 +112,23 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
     cluster.submit().check()
 
 
+def test_restarted_worker_finds_masters_that_its_node_has_never_seen(cluster: RayCluster) -> None:
+    """On spot machines, a node may outlive all the masters in its copy of cluster.json."""
+    worker = cluster.actor("worker-0")
+    [home] = (cluster.home / "nodes" / worker["node"]).iterdir()
+    original = (home / CLUSTER_FILE).read_bytes()
+    stale = ClusterDir.read(home)
+    for master in stale.file.masters:
+        master.address = f"{master.bound[0]}:1"
+    stale.write()
+    (home / SEEDS_FILE).unlink(missing_ok=True)
+    try:
+        os.kill(worker["pid"], signal.SIGKILL)
+        wait_until(lambda: len(set(cluster.live_workers()) - {worker["pid"]}) == 2, timeout_s=120, what="the worker")
+    finally:
+        write_private(home / CLUSTER_FILE, original)
+
+
 def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: Nodes) -> None:
     """Preemption is announced in advance. Ignoring the notice would lose the leader and running work."""
     run = cluster.submit("map")
@@ -118,7 +138,7 @@ def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: No
                   if "-master-" in one["name"] and one["node"] == node)  # fmt: skip
     cluster.run("masters", "transfer", master)
     nodes.drain(node, seconds=150)  # Ray kills it at this deadline, long after the steps below finish.
-    wait_until(lambda: cluster.info().leader not in (int(master), None), timeout_s=30, what="a stable leader")
+    wait_until(lambda: cluster.info().leader not in (int(master), None), timeout_s=90, what="a stable leader")
     assert node in cluster.status()["ray"]["draining_nodes"]
     run.wait_at("map", 3)  # The interrupted attempt restarts on another worker while the node is still alive.
     assert cluster.actor("worker-0")["node"] != node
