@@ -243,6 +243,23 @@ def test_iceberg_equality_deletes_are_refused(iceberg: Lake) -> None:
         iceberg.read()
 
 
+def test_iceberg_partition_values_that_pyiceberg_rounds_are_never_used(iceberg: Lake, tmp_path: Path) -> None:
+    rows = pa.table({"n": [1], "rate": [0.1]})
+    append(iceberg, rows, ("rate",))
+    assert iceberg.read() == rows.to_pylist()
+    pq.write_table(rows, tmp_path / "imported.parquet")
+    iceberg.table().add_files([str(tmp_path / "imported.parquet")])
+    with pytest.raises(SpecError, match="partition column rate, a double"):
+        iceberg.read()
+
+
+def test_delta_binary_partition_values_that_deltalake_escapes_are_refused(tmp_path: Path) -> None:
+    lake = Lake("delta", tmp_path)
+    append(lake, pa.table({"n": [1], "shard": [b"a"]}), ("shard",))
+    with pytest.raises(SpecError, match="partitioned by the binary column shard"):
+        lake.read()
+
+
 def test_dates_in_sparks_legacy_calendar_are_converted(tmp_path: Path) -> None:
     lake = Lake("delta", tmp_path)
     Path(lake.name).mkdir(parents=True)

@@ -39,6 +39,7 @@ LOG = "_delta_log"
 
 _MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
 _OUTCOME = "jobrunner.outcome"  # In the commit's info, for the table's history.
+_ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {"columnMapping", "deletionVectors", "timestampNtz", "typeWidening", "v2Checkpoint",
                     "vacuumProtocolCheck", "variantType"}  # fmt: skip
 # Features that need nothing from a writer of whole files, or whose use `layout` rejects.
@@ -110,6 +111,12 @@ class _DeltaSnapshot(Snapshot):
                 raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
             url = re.sub("^file:(//)?", "", path) if is_absolute else f"{self.location}/{path}"
             constants = dict(zip(self._partition, action["partition"], strict=True))
+            for name, value in constants.items():
+                if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
+                    raise SpecError(
+                        f"{self._address} is partitioned by the binary column {name}, whose values deltalake does not "
+                        "read as it wrote them: partition the table by a string instead"
+                    )
             files.append(ScanFile(url, action["size_bytes"], action["num_records"] or 0, constants, vector))
         return make_scan([rebuild(field, self._stored_as) for field in self._schema], files)
 

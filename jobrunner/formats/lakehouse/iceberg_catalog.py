@@ -34,7 +34,7 @@ from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
-from pyiceberg.types import LongType, NestedField
+from pyiceberg.types import DoubleType, LongType, NestedField
 from pyiceberg.utils.config import Config
 from pyiceberg.utils.datetime import date_to_days
 
@@ -226,6 +226,13 @@ class _IcebergSnapshot(Snapshot):
             for number, field in enumerate(self._table.specs()[file.spec_id].fields)
             if isinstance(field.transform, IdentityTransform) and field.source_id in columns
         }
+        for name in constants:
+            # See findings/iceberg_doubles_read_as_floats.sh. Only tables with a name mapping have imported files.
+            if isinstance(schema.find_type(name), DoubleType) and self._table.name_mapping() is not None:
+                raise SpecError(
+                    f"{self._address} may have imported files that lack its partition column {name}, a double, whose "
+                    "values pyiceberg rounds to 32 bits: partition the table by a decimal or a string instead"
+                )
         return ScanFile(
             url_of(file.file_path), file.file_size_in_bytes, file.record_count, defaults=constants,
             position_deletes=tuple(sorted(url_of(one.file_path) for one in deletes)),
