@@ -260,7 +260,7 @@ def _start_problems(cluster: ClusterDir, *, has_leader: bool = True) -> list[Job
     masters = [error for one in cluster.file.masters if (error := start_error(cluster, "master", one))]
     quorums = cluster.file.quorums(len(cluster.file.masters))
     if masters and len(cluster.file.masters) - len(masters) < (quorums.commit if has_leader else quorums.election):
-        if len(masters) > 1 and all(isinstance(error, CorruptData) for error in masters):
+        if len(cluster.file.masters) > 1 and all(isinstance(error, CorruptData) for error in masters):
             masters[0].add_note("too few masters are intact to replace the others: see jobrunner masters recover")
         raise masters[0]
     return masters + [error for one in cluster.file.workers if (error := start_error(cluster, "worker", one))]

@@ -556,7 +556,7 @@ class ConsensusInfo(Value, frozen=True):
 
 
 def implied_consensus(masters: list[MasterInfo]) -> ConsensusInfo:
-    """Return the meaning of a ClusterInfo without `consensus`: Raft, in which all masters but the learners vote."""
+    """Return the quorums of older masters, which state none. They do not say if a master that is down is a learner."""
     voters = sum(master.role != "learner" for master in masters)
     return ConsensusInfo("raft", voters, voters // 2 + 1, voters // 2 + 1, [])
 
@@ -568,7 +568,7 @@ class ClusterInfo(Message, frozen=True, omit_defaults=True):
     masters: list[MasterInfo]
     workers: list[WorkerInfo]
     jobs: dict[str, int]
-    consensus: ConsensusInfo | None = None  # Omitted if it is implied, because older clients reject the field.
+    consensus: ConsensusInfo | None = None  # Omitted by and for versions that have only Raft.
 
 
 class GetMember(Message, frozen=True):

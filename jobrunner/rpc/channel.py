@@ -40,7 +40,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
     name: str  # Display name, such as "worker-2".
     expects: str = ""  # The expected server identity, or "" for any.
     address: str = ""  # A calling master's listen address, for servers that do not know it yet.
-    consensus: tuple[str, int] = ("raft", 0)  # The caller's protocol and commit quorum. Checked only for masters.
+    # The caller's protocol and commit quorum, which are checked only for masters. None if its version has only Raft.
+    consensus: tuple[str, int] | None = None
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):

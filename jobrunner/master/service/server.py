@@ -61,7 +61,7 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
-from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo, implied_consensus
+from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -516,7 +516,10 @@ class MasterServer:
             self._workers[peer.peer.identity] = peer
         if isinstance(message, RelayCheck):
             return await relay_check(self, self._workers, message)
-        return await self._requests.handle(message)
+        response = await self._requests.handle(message)
+        if isinstance(response, ClusterInfo) and peer.peer.has_only_raft:
+            return msgspec.structs.replace(response, consensus=None)  # The caller would reject the field.
+        return response
 
     async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
         """Raise DirectoryCopied if another live process uses the directory of a registering worker."""
@@ -621,8 +624,7 @@ class MasterServer:
         epoch = self._controller.epoch if self._controller is not None else self._epoch
         leads = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
-        stated = None if consensus == implied_consensus(infos) else consensus
-        return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs, stated)
+        return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs, consensus)
 
 
 # --- daemon ----------------------------------------------------------------------------------------------------------

@@ -10,11 +10,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from jobrunner import Client
 from jobrunner.api.handle import JobHandle
+from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import MemberRefused
 from jobrunner.protocol.client import JobState, MasterInfo
+from jobrunner.protocol.cluster import AddMaster, MasterList, cluster_view
+from jobrunner.rpc import dialing
+from jobrunner.rpc.channel import Hello
+from jobrunner.spec.load import resolve_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
     SETTINGS,
@@ -28,6 +35,7 @@ from tests.support.crash_cluster import (
 from tests.support.crash_faults import make_ready
 from tests.support.crash_jobs import slow_reduce
 from tests.support.operator_commands import cluster_of, jobrunner
+from tests.support.protocols import FLEXIBLE, RAFT
 
 
 @dataclass(frozen=True)
@@ -155,6 +163,20 @@ def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
     assert cluster.client.jobs() is not None
 
 
+def test_learner_that_is_down_does_not_break_status(field: Testbed, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is not a voter. Clients that have only Raft are not told the quorums, because they reject unknown fields."""
+    cluster, learner = field.cluster, "f" * 32
+    cluster.client.connection.call(AddMaster(7, learner, "127.0.0.1:1"), MasterList)
+    try:
+        info = cluster.status()
+        assert (info.masters[-1].role, cluster_view(info).consensus.voters) == ("down", 3)
+        monkeypatch.setattr(dialing, "Hello", lambda *fields: replace(Hello(*fields), consensus=None))
+        with Client.from_dir(cluster.directory) as older:
+            assert older.cluster().consensus is None
+    finally:
+        cluster.client.remove_master(learner)
+
+
 def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path, protocol: dict[str, object]) -> None:
     """No operator is involved: the supervisor only restarts `master --join` with an empty disk."""
     settings = {**SETTINGS, **protocol, "raft.replace_after_ms": 1000}
@@ -241,6 +263,26 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict
         check_counts(status.state, Path(status.output), text)
         maps = next(stage for stage in status.stages if stage.name == "map")
         assert maps.attempts["started"] == maps.tasks, "existing map output was not reused"
+
+
+@pytest.mark.parametrize(
+    ("settings", "masters", "lost"),
+    [(RAFT, 2, 1), *(pytest.param(*case, marks=pytest.mark.extended) for case in [(RAFT, 3, 2), (FLEXIBLE, 5, 2)])],
+)
+def test_cluster_up_suggests_recovery_without_an_election_quorum(
+    tmp_path: Path, settings: dict[str, object], masters: int, lost: int
+) -> None:
+    """Replacing a master needs a leader."""
+    cluster = create_cluster_dir(
+        tmp_path, resolve_settings({**settings, "cluster.masters": masters}), workers=0, slots=1
+    )
+    for master_id in range(masters):
+        cluster.init_master(master_id)
+    cluster.write()
+    for master_id in range(lost):
+        shutil.rmtree(tmp_path / f"master-{master_id}")
+    assert "jobrunner masters recover" in jobrunner(tmp_path, "cluster", "up", "--workers", "0", status=5)
+    jobrunner(tmp_path, "masters", "recover", "--yes")
 
 
 def kill_all(cluster: LocalCluster) -> None:
