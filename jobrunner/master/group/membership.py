@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import FollowerStatus
+from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of, voters_needed_for_change
 from jobrunner.consensus.driver import Driver
@@ -153,6 +153,11 @@ class GroupMembership:
         members = self._driver.status().members
         return any(one.id == member for one in (*members.voters, *members.learners))
 
+    def _responsive(self, status: ConsensusStatus, *, within_ms: float) -> set[MemberId]:
+        """Return this leader and the members that it has heard from in the last `within_ms`."""
+        heard = (one for one in status.followers if one.responded_ms is not None and one.responded_ms < within_ms)
+        return {self._config.member, *(one.member for one in heard)}
+
     async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
         """Raise QuorumAtRisk unless enough of the voters after the change are responsive.
 
@@ -166,11 +171,9 @@ class GroupMembership:
             await asyncio.sleep(section.heartbeat_ms / 1000)
             status, waited_ms = self._driver.status(), (loop.time() - since) * 1000
             voters = change({one.id for one in status.members.voters})
-            silent_ms = {one.member: one.responded_ms for one in status.followers if one.responded_ms is not None}
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
-            heard = {one for one, silent in silent_ms.items() if silent < waited_ms - late_ms}
-            responsive = len(voters & (heard | {self._config.member}))
-            may_be_up = member == self._config.member or silent_ms.get(member, math.inf) < section.election_ms
+            responsive = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
+            may_be_up = member in self._responsive(status, within_ms=section.election_ms)
             needed = voters_needed_for_change(
                 len(status.members.voters),
                 len(voters),
@@ -197,9 +200,8 @@ class GroupMembership:
             self._leading()
             status = self._driver.status()
             voters = {one.id for one in status.members.voters}
-            silent_ms = {one.member: one.responded_ms for one in status.followers if one.responded_ms is not None}
-            heard = {self._config.member, *(one for one, silent in silent_ms.items() if silent < section.election_ms)}
-            responsive, quorums = len(voters & heard), quorums_of(len(voters), commit_quorum)
+            responsive = len(voters & self._responsive(status, within_ms=section.election_ms))
+            quorums = quorums_of(len(voters), commit_quorum)
             if not quorums.commit <= responsive < quorums.election:
                 return
             if loop.time() >= deadline:
