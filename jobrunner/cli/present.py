@@ -309,14 +309,14 @@ def consensus_text(view: ConsensusView) -> str:
 
 
 def _election_warning(info: ClusterInfo, view: ConsensusView) -> list[str]:
-    """Warn if writes succeed but an election would fail, which only a small commit quorum allows."""
+    """Warn if an election would fail. With a small commit quorum, there may still be a leader."""
     up = sum(master.role not in ("down", "learner") for master in info.masters)
-    if info.leader is None or not view.commit_quorum <= up < view.election_quorum:
+    if up >= view.election_quorum:
         return []
-    return [
-        f"  warning: only {up} masters are up, too few to elect a leader: do not stop master {info.leader}; "
-        "start, replace or remove the others"
-    ]
+    remedy = "start the others; if their disks are lost, see jobrunner masters recover"
+    if info.leader is not None and up >= view.commit_quorum:
+        remedy = f"do not stop master {info.leader}; start, replace or remove the others"
+    return [f"  warning: only {up} {'master is' if up == 1 else 'masters are'} up, too few to elect a leader: {remedy}"]
 
 
 def _counted(count: int, noun: str) -> str:

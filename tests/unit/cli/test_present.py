@@ -14,18 +14,21 @@ from jobrunner.protocol.views import job_view
 from tests.support.cli_fakes import JOB, cluster_info, status_of
 
 
-def test_raft_cluster_info_has_no_field_that_older_clients_reject() -> None:
+def test_cluster_info_of_older_masters_means_raft() -> None:
     assert "consensus" not in msgspec.to_builtins(cluster_info())
     assert "consensus: raft; commit quorum 2 and election quorum 2 of 2 masters" in cluster_text(cluster_info())
 
 
 @pytest.mark.parametrize(("up", "warns"), [(2, True), (3, True), (4, False), (5, False)])
-def test_cluster_status_warns_if_the_leader_could_not_be_elected_again(up: int, warns: bool) -> None:
+@pytest.mark.parametrize(("leader", "remedy"), [(0, "do not stop master 0"), (None, "start the others")])
+def test_cluster_status_warns_if_no_leader_could_be_elected(
+    up: int, warns: bool, leader: int | None, remedy: str
+) -> None:
     roles = ["leader", *["follower"] * (up - 1), *["down"] * (5 - up), "learner"]
     masters = [MasterInfo(n, f"m{n}", f"host:{n}", None, role, 4, 0, 0) for n, role in enumerate(roles)]
     consensus = ConsensusInfo("paxos", 5, 2, 4, [])
-    info = msgspec.structs.replace(cluster_info(), leader=0, masters=masters, consensus=consensus)
-    assert (f"only {up} masters are up, too few to elect a leader" in cluster_text(info)) == warns
+    info = msgspec.structs.replace(cluster_info(), leader=leader, masters=masters, consensus=consensus)
+    assert (f"only {up} masters are up, too few to elect a leader: {remedy}" in cluster_text(info)) == warns
 
 
 def test_status_json_matches_contract() -> None:
