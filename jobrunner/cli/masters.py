@@ -160,12 +160,13 @@ def restore(
     parsed = parse_addresses(addresses) if addresses else []
     if parsed and masters not in (None, len(parsed)):
         raise SpecError(f"--masters: found {masters}, allowed: {len(parsed)}, as many as --address, or nothing")
-    settings = _restored_settings(saved, masters=len(parsed) or masters, config=config, sets=sets or ())
-    count = settings.cluster.workers if workers is None else workers
-    if count < 0:
-        raise SpecError(f"--workers: found {count}, allowed: 0 and above")
-    if parsed:
-        count = 0  # Remote workers are started on their own machines.
+    sets = list(sets or ())
+    if workers is not None:
+        if workers < 0:
+            raise SpecError(f"--workers: found {workers}, allowed: 0 and above")
+        sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add the rest.
+    settings = _restored_settings(saved, masters=len(parsed) or masters, config=config, sets=sets)
+    count = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
     cluster = restore_cluster(
         saved, str(file), directory.absolute(), settings, workers=count, now_ms=wall_ms(), addresses=parsed
     )

@@ -110,6 +110,15 @@ def test_restore_and_recovery_keep_the_rules(tmp_path: Path) -> None:
         assert read_identity(str(tmp_path / name / "master-4")).rules == Rules("paxos", 2)
 
 
+def test_restore_records_the_number_of_workers(tmp_path: Path) -> None:
+    """`cluster up` adds workers until there are as many as the settings say."""
+    five_masters(tmp_path / "old", {**PAXOS, "cluster.workers": 3})
+    command("masters", "backup", tmp_path / "backup", "--offline", "--dir", tmp_path / "old")
+    command("masters", "restore", tmp_path / "backup", "--workers", 1, "--dir", tmp_path / "new")
+    restored = ClusterDir.read(tmp_path / "new")
+    assert len(restored.file.workers) == restored.settings().cluster.workers == 1
+
+
 @pytest.mark.parametrize(
     ("settings", "lost", "is_complete"), [(PAXOS, 2, True), (FLEXIBLE, 1, True), (FLEXIBLE, 2, False)]
 )
