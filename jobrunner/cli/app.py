@@ -6,7 +6,7 @@ from importlib import import_module
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from jobrunner.cli.stdio import redirect_to_devnull
 from jobrunner.errors import INTERRUPTED, JobrunnerError, SpecError
@@ -51,6 +51,19 @@ class ErrorReportingGroup(TyperGroup):
             print(f"jobrunner: {interrupt.args[0] if interrupt.args else 'interrupted'}", file=sys.stderr)
             _print_notes(interrupt)
             raise typer.Exit(INTERRUPTED) from None
+
+
+class _ScriptCommand(TyperCommand):
+    """A command whose script has options too."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except Exception as error:
+            if not hasattr(error, "possibilities"):  # Typer does not export the class of an unknown option's error.
+                raise
+            option = vars(error)["option_name"]
+            raise SpecError(f"found {option}, allowed: an option of jobrunner; put the script's own after --") from None
 
 
 def report(error: JobrunnerError) -> None:
@@ -159,7 +172,8 @@ def make_app(only: str = "") -> typer.Typer:
             app.add_typer(command, name=name, hidden=name in OLD_COMMANDS)
         else:
             parsing = _FOREIGN_OPTIONS if name == "streaming" else None
-            app.command(name, hidden=name in OLD_COMMANDS, context_settings=parsing)(command)
+            kind = _ScriptCommand if name == "mrjob" else None
+            app.command(name, cls=kind, hidden=name in OLD_COMMANDS, context_settings=parsing)(command)
     return app
 
 

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from jobrunner.cli.app import make_app
 from jobrunner.compat.steps import SideFiles
 from jobrunner.errors import SpecError, TaskError
 from jobrunner.testing import LocalCluster
@@ -240,6 +242,12 @@ def mapper_raw(self, path, uri):
     assert result.returncode == 0, result.stderr.decode()
     assert (tmp_path / "out/part-00000").read_text() == '"link.gz"\t["s", "t", "l", "n", "b\'g\'", 3, "red", "x"]\n'
     assert json.loads(result.stdout)["counters"].items() >= {"files/read; all": 1, "files/printed": 2}.items()
+
+
+def test_option_before_the_dashes_is_explained(tmp_path: Path) -> None:
+    result = CliRunner().invoke(make_app("mrjob"), ["mrjob", str(tmp_path / "job.py"), "in.txt", "-r", "local"])
+    (line,) = result.output.splitlines()
+    assert result.exit_code == 2 and "found -r" in line and "after --" in line
 
 
 def test_exception_has_the_scripts_traceback(cluster: LocalCluster, tmp_path: Path) -> None:
