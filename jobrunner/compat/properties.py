@@ -74,6 +74,8 @@ _RESULT = re.compile(
 )
 _HADOOP = re.compile(r"(mapred|mapreduce|stream|dfs|fs|io|ipc|yarn|hadoop|map\.output|num\.key)\..*")
 _REFERENCE = re.compile(r"\$\{([^}$ ]+)\}")
+_NESTING_MAX = 20  # Of references, as in Hadoop.
+_OF_THE_TASK = re.compile(r"(env|user|java|os)\..*")  # Hadoop takes these from the task's environment and JVM.
 
 
 def environment_of(properties: dict[str, str]) -> dict[str, str]:
@@ -88,11 +90,16 @@ class Properties:
     def __init__(self, pairs: Iterable[tuple[str, str]]) -> None:
         given = {_NEW_NAMES.get(name, name): value for name, value in pairs}
 
-        def expand(match: re.Match[str]) -> str:
-            return given.get(_NEW_NAMES.get(match[1], match[1]), match[0])
+        def expand(name: str, outer: tuple[str, ...] = ()) -> str:
+            def replace(match: re.Match[str]) -> str:
+                inner = _NEW_NAMES.get(match[1], match[1])
+                is_known = inner in given and inner not in (name, *outer) and len(outer) < _NESTING_MAX
+                return expand(inner, (name, *outer)) if is_known else match[0]
+
+            return _REFERENCE.sub(replace, given[name])
 
         # Hadoop drops a property with an empty value when it sends the job to its tasks.
-        self.values = {name: _REFERENCE.sub(expand, value) for name, value in given.items() if value}
+        self.values = {name: expand(name) for name, value in given.items() if value}
         self._read = {"stream.stderr.reporter.prefix"}
 
     def text(self, name: str, default: str = "") -> str:
@@ -122,6 +129,13 @@ class Properties:
         """Accept a property only if it has a value that jobrunner implements."""
         if (value := self.text(name, allowed[0]).strip()) not in allowed:
             raise SpecError(f"{name}: found {value!r}, allowed: {' or '.join(allowed)}")
+
+    def check_references(self) -> None:
+        """Raise SpecError if a property of the user's own refers to a value that only Hadoop has."""
+        for name, value in self.values.items():
+            for inner in () if _HADOOP.fullmatch(name) else _REFERENCE.findall(value):
+                if _OF_THE_TASK.fullmatch(inner) or _HADOOP.fullmatch(inner):
+                    raise SpecError(f"{name}: found ${{{inner}}}, allowed: references to properties that the job sets")
 
     def check_unread(self) -> list[str]:
         """Return the names of Hadoop's properties that have no effect. Raises SpecError if one might have had any."""

@@ -56,8 +56,9 @@ def input_format(kind: str, properties: Properties, *, separator: bytes | None, 
     if kind.startswith("Sequence"):
         return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=least)
     if kind == "KeyValueTextInputFormat":
-        options["key_separator"] = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
-        options["key_separator"] = options["key_separator"][:1]  # Hadoop uses only its first character.
+        given = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
+        first = given.decode("utf-8", "surrogateescape")[0]
+        options["key_separator"] = bytes([ord(first) & 0xFF])  # Hadoop casts its first character to a byte.
     elif kind == "NLineInputFormat":
         options["lines_per_task"] = properties.integer("mapreduce.input.lineinputformat.linespermap", 1)
     elif kind == "TextInputFormat":

@@ -32,6 +32,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     if line.one("inputreader"):
         raise SpecError("-inputreader: not supported; to read XML or other records, use Job with a custom format")
     properties = _properties(line)
+    properties.check_references()
     _add_files(line, files)
     commands = _Commands(line, properties, files, runs_here=runs_here)
     ignored = [f"-{name}" for name in (*IGNORED, *IGNORED_FLAGS) if name in line.values]

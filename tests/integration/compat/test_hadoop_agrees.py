@@ -81,6 +81,11 @@ FIXED = {
         "-D mapred.output.key.class=org.apache.hadoop.io.Text -numReduceTasks 2",
         {"a": b"b,1,2\na\tx,3\nc\n,4\n"},
     ),
+    "key separator above ASCII": Case(
+        "-D key.value.separator.in.input.line=þ -inputformat KeyValueTextInputFormat -mapper cat",
+        {"a": b"a\xfeb\n" + "cþé\n".encode()},
+    ),
+    "nested references": Case("-D a=1 -D b=${a}x -D c=${b}y${e} -mapper 'printenv c'", {"a": b""}),
     "input separators": Case(
         "-D stream.map.input.field.separator=: -D stream.reduce.input.field.separator=+ "
         "-D mapred.textoutputformat.separator=// -inputformat KeyValueTextInputFormat -mapper cat -reducer cat",
@@ -129,7 +134,10 @@ FIXED |= {
     for name in ("texts-record-GzipCodec.seq", "vints.seq")
     for format in ("SequenceFileAsTextInputFormat", "SequenceFileInputFormat")
 }
-IN_CI = ("word count", "combiner", "odd lines", "empty partitions", "aggregate", "n lines", "environment", "failure")
+IN_CI = (
+    "word count", "combiner", "odd lines", "empty partitions", "aggregate", "n lines", "environment", "failure",
+    "key separator above ASCII", "nested references",
+)  # fmt: skip
 
 
 def generated(seed: int) -> Case:

@@ -94,6 +94,8 @@ def test_failure_names_the_program(options: str, message: str) -> None:
         ("-mapper cat -D mapreduce.map.skip.maxrecords=1", "skip"),
         ("-mapper cat -D mapreduce.input.linerecordreader.line.maxlength=9", "maxlength"),
         ("-mapper cat -D mapred.output.compress=true", "DefaultCodec"),
+        ("-mapper cat -D home=/user/${user.name}", "user.name"),
+        ("-mapper cat -D a=${env.HOME} -D b=${a}", "env.HOME"),
         (f"-mapper cat {COMPARATOR} -D mapred.text.key.comparator.options=-k1,1g", "-k1,1g"),
     ],
 )
@@ -112,6 +114,12 @@ def test_configuration_file_precedes_options(tmp_path: Path) -> None:
     entry = "<property><name>{}</name><value>{}</value></property>".format
     (tmp_path / "c.xml").write_text(f"<configuration>{entry('a', 'x')}{entry('b', '${a}')}</configuration>")
     assert run(f"-D a=y -conf {tmp_path}/c.xml -mapper 'printenv b'", ["1"]) == ["y\t"] * 2
+
+
+def test_references_are_expanded_recursively() -> None:
+    """Undefined and cyclic ones stay, and so do those in Hadoop's own properties, which a site's -conf file may set."""
+    options = "-D a=1 -D b=${a}x -D c=${b}y -D d=${d}${e} -D hadoop.tmp.dir=/tmp/${user.name} -mapper 'printenv c d'"
+    assert set(run(options, ["1"])) == {"1xy\t", "${d}${e}\t"}
 
 
 def test_input_lists_and_braces_are_expanded() -> None:
