@@ -40,6 +40,7 @@ CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml
 SEEDS_FILE = "seeds"
 # Below the ephemeral port range, so a restarted daemon finds its port still free.
 _PORTS = range(20_000, 32_000)
+_RESERVE_S = 0.2
 _LOCK_POLL_S = 0.02
 
 
@@ -412,22 +413,37 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def free_ports(host: str, count: int) -> list[int]:
-    """Return currently unused ports. Raises SpecError if there are not enough."""
+    """Return unused ports, which no process gets again for about a minute. Raises SpecError if there are too few."""
     ports: list[int] = []
     host = canonical_host(host)
     for port in random.SystemRandom().sample(_PORTS, min(len(_PORTS), 200 + 20 * count)):
         if len(ports) == count:
             break
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((host, port))
-            except OSError:
-                continue
+        if _reserve_port(host, port):
             ports.append(port)
     if len(ports) < count:
         raise SpecError(f"cannot find {count} free ports on {host} between {_PORTS.start} and {_PORTS.stop}")
     return ports
+
+
+def _reserve_port(host: str, port: int) -> bool:
+    """Leave a connection in TIME_WAIT on a port, or return False if the port is in use or reserved.
+
+    A daemon binds its port seconds after it was chosen, and another command must not choose it meanwhile. TIME_WAIT
+    blocks this probe, but not servers, which set SO_REUSEADDR before they bind.
+    """
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        try:
+            probe.bind((host, port))
+        except OSError:
+            return False
+        with suppress(OSError):  # A firewall may block the connection, but the port is still free.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux requires it of both sockets.
+            probe.settimeout(_RESERVE_S)
+            probe.listen()
+            with socket.create_connection((host, port), _RESERVE_S):
+                probe.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+    return True
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import pytest
 
+from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 
 ZOOKEEPER = "/usr/share/java/zookeeper.jar"
@@ -22,8 +23,7 @@ CONSUL = shutil.which("consul") or ""
 
 
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return int(free.getsockname()[1])
+    return free_ports("127.0.0.1", 1)[0]
 
 
 def accepts(port: int) -> bool:

@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import socket
 import subprocess
 import urllib.parse
 import urllib.request
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Job, Sum
+from jobrunner.cluster.directory import free_ports
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 
@@ -42,8 +42,7 @@ class Server:
             f"scrape_configs: [{{job_name: jobrunner, {authorization}, "
             f"http_sd_configs: [{{url: '{url}', refresh_interval: 1s, {authorization}}}]}}]\n"
         )
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self._address = f"127.0.0.1:{free.getsockname()[1]}"
+        self._address = f"127.0.0.1:{free_ports('127.0.0.1', 1)[0]}"
         self._log = (directory / "prometheus.log").open("wb")
         self._process = subprocess.Popen(
             ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={directory / 'data'}",

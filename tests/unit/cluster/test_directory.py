@@ -21,6 +21,7 @@ from jobrunner.cluster.local import ignored_options
 from jobrunner.consensus.storage.store import read_identity
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.host import same_pid_space, this_host
+from jobrunner.rpc.server import bind
 from jobrunner.spec.settings import ClusterSection, RaftSection, Settings
 from jobrunner.system import process_alive, process_started
 
@@ -142,14 +143,25 @@ def test_options_ignored_by_existing_cluster_are_reported(tmp_path: Path) -> Non
     assert beat.startswith("raft.heartbeat_ms: stays 50, not 70") and "cluster.toml" in beat
 
 
-def test_ports_in_use_are_skipped() -> None:
+def test_ports_in_use_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     """A daemon cannot start if its port is taken."""
     ports = free_ports("127.0.0.1", 5)
     assert len(set(ports)) == 5
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", ports[0]))
-        taken.listen()
-        assert ports[0] not in free_ports("127.0.0.1", 50)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        monkeypatch.setattr("jobrunner.cluster.directory._PORTS", range(port, port + 1))
+        with pytest.raises(SpecError, match="cannot find 1 free ports"):
+            free_ports("127.0.0.1", 1)
+
+
+def test_chosen_port_is_reserved_for_its_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two clusters that start at the same time must not get the same port."""
+    [port] = free_ports("127.0.0.1", 1)
+    monkeypatch.setattr("jobrunner.cluster.directory._PORTS", range(port, port + 1))
+    with pytest.raises(SpecError, match="cannot find 1 free ports"):
+        free_ports("127.0.0.1", 1)
+    with bind("127.0.0.1", port) as server:
+        server.listen()
 
 
 def test_zombie_process_counts_as_dead() -> None:
