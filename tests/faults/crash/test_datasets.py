@@ -1,7 +1,9 @@
 """Datasets on a real cluster."""
 
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,18 +28,37 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
     for number in range(4):
         (tmp_path / str(number)).mkdir()
         cases.append(Pipelines(1_000 + 4 * seed + number, tmp_path / str(number)).generate(4))
-    with cluster_for(tmp_path, masters=3, workers=2, slots=2) as cluster, ThreadPoolExecutor(len(cases)) as pool:
+    gate, waiting = tmp_path / "gate", tmp_path / "waiting"
+
+    def hold(row: Any) -> Any:
+        while not gate.exists():
+            waiting.touch()
+            jr.task().progress()
+            time.sleep(0.02)
+        return row
+
+    # The longest pipeline that has records cannot end before the faults.
+    cases.sort(key=lambda case: (bool(case[1]), len(case[0].explain())))
+    cases[-1] = cases[-1][0].map(hold), cases[-1][1]
+    with (
+        cluster_for(tmp_path, masters=3, workers=2, slots=2) as cluster,
+        ThreadPoolExecutor(len(cases)) as pool,
+        ExitStack() as cleanup,
+    ):
         where = cluster.directory
         results = [pool.submit(dataset.collect, reducers=chance.randint(2, 3), cluster=where) for dataset, _ in cases]
+        held = results[-1]
+        cleanup.callback(gate.touch)  # After a failure too, because the pool waits for its threads.
 
         def tasks_done() -> int:
             return sum(stage.done for job in cluster.client.jobs() for stage in job.stages)
 
         for kill in (lambda: cluster.kill_worker(chance.randrange(2)), cluster.kill_leader):
             goal = tasks_done() + chance.randint(5, 10)
-            wait_until(lambda goal=goal: tasks_done() >= goal or all(one.done() for one in results), what="progress")
-            assert not all(one.done() for one in results), "the jobs ended before the fault"
+            wait_until(lambda goal=goal: tasks_done() >= goal or waiting.exists() or held.done(), what="progress")
+            assert not held.done(), held.result()
             kill()
+        gate.touch()
         cluster.start_missing()
         for result, (dataset, expected) in zip(results, cases, strict=True):
             assert result.result(180) == expected, dataset.explain()
