@@ -26,6 +26,8 @@ from jobrunner.testing.local import LocalCluster
 # gets its own map, and speculation is off because a busy machine would trigger it at random.
 SETTINGS = {"session.ttl_ms": 2000, "session.heartbeat_ms": 200, "input.split_files_max": 1,
             "attempt.speculation_percent": 0, "cluster.start_timeout_ms": 120_000}  # fmt: skip
+# For tests that wait for no lease to expire, and would fail if a busy machine let one expire.
+LONG_LEASES = SETTINGS | {"session.ttl_ms": 120_000}
 
 
 @dataclass(frozen=True)
