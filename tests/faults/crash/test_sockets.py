@@ -1,6 +1,7 @@
 """Idle connections that outnumber each daemon's file descriptors must not lock out legitimate clients."""
 
 import contextlib
+import os
 import resource
 import socket
 from collections.abc import Iterator
@@ -23,12 +24,13 @@ limits = Job(map=descriptors)
 
 
 @contextlib.contextmanager
-def few_descriptors() -> Iterator[None]:
-    """Lower the soft descriptor limit for processes started in this block."""
+def few_descriptors() -> Iterator[int]:
+    """Lower the soft descriptor limit for processes started in this block, and yield it."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (FEW, before[1]))
+    soft = FEW + len(os.listdir("/proc/self/fd"))  # Earlier tests may have left many open in this process.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, before[1]))
     try:
-        yield
+        yield soft
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
@@ -49,7 +51,7 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
     """Regression test: idle connections were never closed, so masters refused clients and crashed with EMFILE."""
     settings = {"raft.segment_bytes_max": 4096, "raft.snapshot_bytes": 16_384, "limits.connect_timeout_ms": 20_000}
     (tmp_path / "in.txt").write_text("line\n")
-    with few_descriptors():
+    with few_descriptors() as soft:
         cluster = cluster_for(tmp_path, settings=settings, masters=3, workers=1, slots=1)
         running = cluster.__enter__()
     with contextlib.ExitStack() as stack:
@@ -64,7 +66,7 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
             for number in range(100):  # Each needs a new segment, and some a snapshot.
                 newcomer.kv.put(f"key-{number % 7}", bytes(4096))
             newcomer.submit(limits, input=[tmp_path / "in.txt"], output=tmp_path / "out").wait()
-        assert (tmp_path / "out" / "part-00000.txt").read_text() == f"soft\t{FEW}\n", (
+        assert (tmp_path / "out" / "part-00000.txt").read_text() == f"soft\t{soft}\n", (
             "user code must see the original limit"
         )
         assert all(each.alive for each in daemons)
