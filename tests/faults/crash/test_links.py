@@ -50,7 +50,8 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
     settings = {**SETTINGS, **protocol, "raft.snapshot_entries": 20, "raft.trailing_entries": 0}
     with world(tmp_path, seed="links", masters=3, workers=0, settings=settings) as running:
         cluster = running.cluster
-        hub, *old = sorted(range(3), key=lambda master_id: master_id == running.leader())
+        leader = running.leader()
+        hub, *old = sorted(range(3), key=lambda master_id: master_id == leader)
         running.wait_healthy()
         new = (3, 4)
         running.network.cut(*(flow for other in (*old, *new) for flow in ((hub, other), (other, hub))))

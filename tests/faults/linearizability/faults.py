@@ -24,7 +24,7 @@ Fault = Callable[[World, random.Random], Iterator[None]]
 
 
 def _follower(world: World, rng: random.Random) -> int:
-    return rng.choice([daemon.id for daemon in world.cluster.masters if daemon.id != world.leader()])
+    return rng.choice(_peers(world, world.leader()))
 
 
 def _peers(world: World, *master_ids: int) -> list[int]:

@@ -62,6 +62,9 @@ class World:
 
     def leader(self) -> int:
         """Wait for a leader, and return the id of the one with the highest epoch."""
+        return self._leader_info().id
+
+    def _leader_info(self) -> MasterInfo:
         found: list[MasterInfo] = []
 
         def leads() -> bool:
@@ -69,13 +72,12 @@ class World:
             return bool(found)
 
         wait_until(leads, what="a leader")
-        return found[-1].id
+        return found[-1]
 
     def wait_healthy(self) -> None:
         """Wait until all masters are running and have caught up with a leader."""
-        wait_until(lambda: len(self.infos()) == len(self.cluster.masters), what="all masters")
-        index = next(info.commit_index for info in self.infos() if info.id == self.leader())
-        wait_until(lambda: all(info.applied_index >= index for info in self.infos()), what="catch-up")
+        index, count = self._leader_info().commit_index, len(self.cluster.masters)
+        wait_until(lambda: sum(info.applied_index >= index for info in self.infos()) == count, what="catch-up")
 
     def replace_disk(self, master_id: int) -> None:
         """Restart a master whose directory is gone, and wait until it replaces the lost member."""
