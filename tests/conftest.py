@@ -13,6 +13,7 @@ import pytest
 _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
 _ON_HDFS = ("test_committers.py", "test_hdfs.py")  # These share one JVM.
 _SIMULATION = Path(__file__).parent / "simulation"
+_FORKING = "test_committer_failpoints.py"  # It forks pytest, so it runs before other tests have started threads.
 _DOWNLOADS = ("jobrunner-tests", "huggingface", "pip", "uv")  # In the user's cache directory.
 _KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
@@ -32,6 +33,20 @@ def pytest_configure() -> None:
     if "PYTEST_XDIST_WORKER" not in os.environ:  # Workers inherit the variable.
         with contextlib.suppress(OSError):
             _use_own_cache()
+    if "CI" in os.environ:
+        _fix_examples()
+
+
+def _fix_examples() -> None:
+    """Make Hypothesis try the same examples in every CI run.
+
+    In CI it fixes its seeds, but it also draws constants from all modules imported so far, which depend on the tests
+    that ran earlier in the process. It has no setting for this.
+    """
+    with contextlib.suppress(ImportError):  # The smoke tests do not need it.
+        from hypothesis.internal.conjecture import providers
+
+        providers.is_local_module_file = lambda path: False  # type: ignore[attr-defined]
 
 
 def _use_own_cache() -> None:
@@ -56,10 +71,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     The CPU-bound simulations start first, in one process, while the other processes run I/O-bound tests. The
     directories that share a cluster follow, so that the run does not end with one process working through them.
     """
-    items.sort(key=lambda item: (_SIMULATION not in item.path.parents, item.path.parent.parts[-2:] not in _SHARING))
+
+    def is_first(item: pytest.Item) -> bool:
+        return _SIMULATION in item.path.parents or item.path.name == _FORKING
+
+    items.sort(key=lambda item: (not is_first(item), item.path.parent.parts[-2:] not in _SHARING))
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
-        if _SIMULATION in item.path.parents:
+        if is_first(item):
             group = _SIMULATION
         item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
 

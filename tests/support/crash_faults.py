@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import secrets
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,8 @@ from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import committed_entries
 
 ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)
+# Orders random faults. CI always uses the same order, so that a failure points to the change under test.
+SEED = os.environ.get("JOBRUNNER_SEED") or ("1" if "CI" in os.environ else str(secrets.randbelow(1_000_000)))
 
 
 class Faults:

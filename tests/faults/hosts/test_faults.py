@@ -16,6 +16,7 @@ from jobrunner.testing.local import wait_until
 from tests.faults.hosts.deployment import HELD_JOB, Deploy, Deployment, Machine, write_text
 from tests.faults.hosts.namespaces import SHARED
 from tests.support.crash_cluster import read_counts
+from tests.support.crash_faults import SEED
 
 REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "3"))
 POINTS = "/tmp/home"  # Each host's own directory for failpoints.
@@ -168,7 +169,8 @@ def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: De
     (cluster.shared / "lake").mkdir()
     (cluster.shared / "rows.txt").write_text("".join(f"{row}\n" for row in range(6)))
     argv = ["/opt/jobrunner/bin/python", "-m", "tests.faults.hosts.driver", f"{SHARED}/rows.txt", f"{SHARED}/lake/out"]
-    rng, faults = Random(os.environ.get("JOBRUNNER_SEED")), Counter[str]()
+    rng, faults = Random(SEED), Counter[str]()
+    print(f"to repeat: JOBRUNNER_SEED={SEED}")
     with cluster.client.popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as submit:
         assert submit.stdout is not None
         for number in range(REPLACEMENTS + 1):

@@ -16,10 +16,10 @@ from tests.faults.linearizability.background import Jobs, Watch
 from tests.faults.linearizability.faults import FAULTS, chaos
 from tests.faults.linearizability.world import world
 from tests.support.crash_cluster import make_text
+from tests.support.crash_faults import SEED
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
 
 SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "1"))  # Rounded up to whole rounds of all faults, 45 s each.
-SEED = os.environ.get("JOBRUNNER_SEED") or str(random.SystemRandom().randrange(1_000_000))
 
 
 @pytest.mark.timeout(SECONDS * 2 + 360)
