@@ -356,7 +356,8 @@ def with_reusable(plan: JobPlan, history: "History") -> "tuple[JobPlan, dict[str
     }
     used = {task.record.environment for one in matches.values() for task in one.reusable.values()}
     environments = {id: history.environments[id] for id in used}
-    resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments)
+    opened = {name: sorted(one.opened) for name, one in matches.items() if one.reusable and one.opened}
+    resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
     return replace(plan, resume=resume), matches
 
 

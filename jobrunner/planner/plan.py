@@ -174,6 +174,8 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
     environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Of those tasks, by id.
+    # By stage: the `FinishedTask.opened` of its ancestors. A change can reorder their rows, which digests ignore.
+    opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
 
     def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
         """Return the location of the record that an attempt may reuse."""

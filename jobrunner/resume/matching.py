@@ -5,7 +5,8 @@ A task is identified by its key, never by its number:
     key = hash(fingerprint of its stage, byte ranges and versions of its files, keys of the tasks that it reads)
 
 A record with the same key is reusable if its files exist, and if the values that the task or its ancestors read are
-unchanged. The attempt checks the rest: its input digests, its environment and the checksums.
+unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
+opened, and the checksums.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -39,6 +40,7 @@ from jobrunner.storage.filesystem import is_file_server
 
 _READS_MAX = 16  # Concurrent requests to a remote store.
 _NAMED_MAX = 3
+_OPENED_MAX = 1_000  # Files that the ancestors of a stage have opened. The plan lists them.
 _START = attrgetter("start")
 
 
@@ -145,6 +147,7 @@ class StageMatch(msgspec.Struct):
 
     reusable: dict[int, KeptTask] = {}
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
+    opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
 
 
 class _Matcher:
@@ -158,6 +161,7 @@ class _Matcher:
             if keys := self._earlier_keys[earlier.run].get(attempt.stage):  # The masters add merge stages.
                 self._kept.setdefault(attempt.stage, {}).setdefault(keys[attempt.partition], []).append(task)
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
+        self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._fingerprint, self._latest_fingerprint = _fingerprints(run), _fingerprints(history.latest)
         self._changed = {
             id: {name for name in {*run.values, *one.values} if run.values.get(name) != one.values.get(name)}
@@ -169,12 +173,17 @@ class _Matcher:
         keys, kept, result = self._keys[stage.name], self._kept.get(stage.name, {}), StageMatch()
         inherited = set[str]().union(*(self._reads[edge.source] for edge in stage.inputs))
         reads = self._reads[stage.name] = set(inherited)
+        result.opened = result.opened.union(*(self._opened[edge.source] for edge in stage.inputs))
+        opened = self._opened[stage.name] = set(result.opened)
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         for partition, key in enumerate(keys):
             reason = "they did not finish" if key in planned else self._difference(stage, partition)
             for task in kept.get(key, ()):
                 reads.update(task.record.reads)
-                if objection := self._objection(task, partition, inherited):
+                opened.update(task.record.opened)
+                if len(result.opened) > _OPENED_MAX:
+                    reason = "the tasks before them opened too many files to compare"
+                elif objection := self._objection(task, partition, inherited):
                     reason = objection
                 else:
                     result.reusable[partition] = task

@@ -64,6 +64,7 @@ class FinishedTask(Record, frozen=True):
     input: str = ""  # A hash of the ordered digests of the map output that it read.
     reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
+    opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
 
     @property
     def files(self) -> tuple[str, ...]:

@@ -4,6 +4,7 @@
 
     inputs           task input and the storage interface
     user_code        progress tracking and error reports
+    finished_work    keeping and reuse of results, with `opened_files`
     random_numbers   per-task seeding
     ipc              messages between the agent, fork servers and slots
     replay           in-process execution of attempts

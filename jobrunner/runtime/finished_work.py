@@ -36,6 +36,7 @@ from jobrunner.resume.records import Environment, FinishedTask, digest, encode_r
 from jobrunner.resume.stores import WORKER, DirectoryStore, Store, checkpoint_store, file_chunks, open_store
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import TaskStorage
+from jobrunner.runtime.opened_files import file_version, noting_opened_files, opened
 from jobrunner.runtime.random_numbers import drawn_generators
 from jobrunner.shuffle.files.blocks import adopt_block, block_file
 from jobrunner.spec import params
@@ -48,6 +49,7 @@ Done = MapDone | OutputDone
 _VARIABLE = "environment variable "
 _NOT_KEPT = (PREFIX, WARNING_PREFIX)  # Counters that describe the attempt, not its result.
 _READS_MAX = 100  # A task that asks for more parameters depends on all of them.
+_NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because each reason is a counter.
 _DISTRIBUTION = re.compile(r"(.+?)-(.+)\.(?:dist|egg)-info")
 _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
@@ -115,9 +117,11 @@ class _Attempt(TaskStorage):
             else:
                 self._keep(replace(record, report=done), store)
                 return replace(done, counters=done.counters | marks)
-        done = compute(self)
+        with noting_opened_files(self._run.directory):
+            done = compute(self)
         reads = _values_read(done, has_side_partitions=self._side_partitions > 1)
-        self._keep(FinishedTask("", "", done, input=self._input(), reads=reads, schemas=self._schemas))
+        files = tuple(sorted(opened))
+        self._keep(FinishedTask("", "", done, input=self._input(), reads=reads, schemas=self._schemas, opened=files))
         return replace(done, counters=done.counters | marks) if marks else done
 
     def close(self) -> None:
@@ -160,6 +164,10 @@ class _Attempt(TaskStorage):
         for name, value in resume.environments[record.environment].items():
             if self._environment.values.get(name) != value and (name in variables or not name.startswith(_VARIABLE)):
                 raise _NotReusable(f"{name} changed")
+        for path, version in (*record.opened, *resume.opened.get(stage, ())):
+            if file_version(path) != version:
+                is_named = len(resume.reusable[stage]) <= _NAMING_TASKS_MAX
+                raise _NotReusable(f"the file {path!r} changed" if is_named else "a file that the code opens changed")
         return store, record
 
     @contextlib.contextmanager

@@ -19,7 +19,7 @@ from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
-from jobrunner.runtime import ipc
+from jobrunner.runtime import ipc, opened_files
 from jobrunner.runtime.finished_work import environment_of, run_or_reuse
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.loading.importing import import_warnings, importing, serve_modules
@@ -34,12 +34,14 @@ from jobrunner.storage.filesystem import preload, use_config_dir
 class StageCode(msgspec.Struct, frozen=True):
     """The plan and functions of one stage.
 
-    An attempt of a `stateful` stage may leave state in its process, so the process should not be reused.
+    An attempt of a `stateful` stage may leave state in its process, so the process should not be reused. With
+    `reuse_processes`, any attempt may, and the job has asked for reuse all the same.
     """
 
     plan: JobPlan
     step: StepCode
     stateful: bool = False
+    reuse_processes: bool = False
 
     def run_attempt(
         self,
@@ -52,7 +54,11 @@ class StageCode(msgspec.Struct, frozen=True):
         seed_task(run.start.attempt.task, self.plan.seeds)
         if self.plan.resume is None or storage is not FILES:
             return self._compute(run, progress, on_fetched, storage)
-        return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, on_fetched))
+        try:
+            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, on_fetched))
+        finally:
+            if not (self.stateful or self.reuse_processes):  # No later task can remember what this one has read.
+                opened_files.opened.clear()
 
     def _compute(
         self,
@@ -76,10 +82,11 @@ class JobCode(msgspec.Struct, frozen=True):
     steps: list[StepCode]
     stateful: range = range(0)
     open_files: int = 0  # Number of files that the import left open.
+    reuse_processes: bool = False
 
     def for_job(self, plan_file: str) -> "JobCode":
         """Return a copy with the plan of another job that uses the same code."""
-        return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful)
+        return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful, reuse_processes=self.reuse_processes)
 
     def plan_with_formats(self) -> JobPlan:
         """Return the plan with format objects in place of their descriptions. Raises SpecError."""
@@ -89,7 +96,7 @@ class JobCode(msgspec.Struct, frozen=True):
     def by_stage(self) -> dict[str, StageCode]:
         plan = self.plan_with_formats()
         return {
-            stage.name: StageCode(plan, self.steps[stage.step], position in self.stateful)
+            stage.name: StageCode(plan, self.steps[stage.step], position in self.stateful, self.reuse_processes)
             for position, stage in enumerate(self.plan.stages)
         }
 
@@ -124,7 +131,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if plan.resume is not None:
         environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
     stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
-    code = JobCode(plan, plan_file, steps, stateful, open_files=len(system.open_files() - files))
+    code = JobCode(plan, plan_file, steps, stateful, len(system.open_files() - files), bundle.reuse_processes)
     plan = code.plan_with_formats()
     outputs = [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras([*(source.format for source in plan.sources), *outputs], where="on this worker")

@@ -25,7 +25,7 @@ from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.client import without_phases
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
 from jobrunner.resume.stores import DirectoryStore
-from jobrunner.runtime import random_numbers
+from jobrunner.runtime import opened_files, random_numbers
 from jobrunner.runtime.finished_work import environment_of
 from jobrunner.runtime.job_code import JobCode
 from jobrunner.runtime.replay import LocalAttempts
@@ -97,6 +97,7 @@ class Project:
         linecache.clearcache()
         environment_of.cache_clear()
         params.asked.clear()
+        opened_files.opened.clear()
         random_numbers._generators.clear()
 
     def plan(self, settings: dict[str, Any] | None = None, *, slots: int = 2, **options: Any) -> tuple[Any, JobPlan]:

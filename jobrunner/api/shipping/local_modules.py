@@ -23,12 +23,10 @@ import jobrunner
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import MAIN_ALIAS, ModuleSource
 from jobrunner.runtime.loading.fingerprint import nested_code
+from jobrunner.runtime.loading.importing import is_installed
 
 MODULES_MAX = 2_000
 _IMPORT = opmap["IMPORT_NAME"]
-_OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
-_STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
-_INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
 # Code that uses one of these names may import any module.
 _DYNAMIC = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
 # Code that uses one of these names may treat its imports as optional.
@@ -90,11 +88,6 @@ def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
             with open(spec.origin, "rb") as file:
                 return nested_code(compile(file.read(), spec.origin, "exec", dont_inherit=True)), spec.parent or ""
     return (), ""
-
-
-def is_installed(file: str) -> bool:
-    """Return True if the file belongs to the standard library, an installed package or jobrunner."""
-    return file.startswith((_OURS, _STANDARD)) or any(part in file for part in _INSTALLED)
 
 
 class _ModuleSearch:

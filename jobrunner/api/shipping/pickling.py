@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.api.definition import JobDefinition, Step
-from jobrunner.api.shipping.local_modules import find_modules, is_installed
+from jobrunner.api.shipping.local_modules import find_modules
 from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import is_built_in, output_format
@@ -32,6 +32,7 @@ from jobrunner.planner.code_bundle import (
     pickle_code,
 )
 from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.runtime.loading.importing import is_installed
 from jobrunner.runtime.random_numbers import advance_generators
 from jobrunner.storage.blobs import Spools
 

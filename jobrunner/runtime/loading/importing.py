@@ -24,10 +24,21 @@ from importlib.util import decode_source, spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any
 
+import jobrunner
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.planner.code_bundle import Bundle, ModuleSource
 from jobrunner.protocol.values import WARNING_PREFIX
 from jobrunner.runtime.random_numbers import importing_in_task
+
+OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+_STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
+_INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
+
+
+def is_installed(file: str) -> bool:
+    """Return True if the file belongs to the standard library, an installed package or jobrunner."""
+    return file.startswith((OWN_DIRECTORY, _STANDARD)) or any(part in file for part in _INSTALLED)
+
 
 # Prevents a worker's import from repeating side effects that must happen only once, in the submitter. At its top level,
 # a script may submit a job, delete its output directory or write its input.

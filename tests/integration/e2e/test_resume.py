@@ -117,6 +117,35 @@ def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home:
     assert list(home.cache.iterdir()) == []
 
 
+MODEL = """
+import jobrunner as jr
+
+class Scale:
+    def setup_slot(self):
+        with open("factor") as factor, open("shipped") as shipped:
+            self.factor = int(factor.read()) + int(shipped.read())
+
+    def __call__(self, line):
+        yield int(line) % 2, int(line) * self.factor
+
+def total(key, values):
+    yield key, sum(values) // jr.param("divisor", 0)
+
+job = jr.Job(map=Scale, reduce=total, files=["shipped"])
+"""
+
+
+def test_file_read_once_for_a_slot_counts_for_all_its_tasks(home: Home) -> None:
+    for name, text in {"job.py": MODEL, "factor": "1", "shipped": "0" + " " * 100_000}.items():
+        (home.path / name).write_text(text)
+    job = *home.job(), "--masters", 1, "--slots", 1, "--resume"
+    home.run(*job, status=1)
+    assert f"{FILES} of {FILES} in map" in home.run(*job, status=1)[1]
+    (home.path / "factor").write_text("2")
+    assert "because the file 'factor' changed" in home.run(*job, "--param", "divisor=1")[1]
+    assert home.totals == [(key, total * 2) for key, total in TOTALS]
+
+
 def test_gc_fails_if_it_cannot_read_the_checkpoint(home: Home) -> None:
     assert "checkpoint: " in home.run("gc", "--checkpoint", "job.py/below", "--delete", status=2)[1]
 

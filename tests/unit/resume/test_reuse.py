@@ -156,6 +156,64 @@ def test_environment_variable_and_package_version_are_compared(
     assert "map package tokenizer changed" in rejections(project.resume())
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        "open('add').read()",
+        "pathlib.Path('add').read_text()",
+        "numpy.loadtxt(os.path.abspath('add'))",
+        "open('link').read(1)",
+    ],
+)
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_file_that_a_function_opens_is_compared(project: Project, use: str) -> None:
+    project.write("add", "1")
+    os.symlink("add", "link")
+    imports = "import numpy, pathlib, random"
+    fail_in_reduce(project, "int(number)", f"int(number) + int({use})", "import random", imports)
+    project.write("add", "1")
+    assert project.resume().reused == ALL_MAPS
+    project.write("add", "2")
+    outcome = project.resume()
+    assert outcome.reused == NO_MAPS and "map the file '" in rejections(outcome)
+    assert project.resume().reused["map"] == 4
+
+
+OPENING = """
+def read(name):
+    try:
+        with open(name) as file:
+            return int(file.read())
+    except FileNotFoundError:
+        return 1
+
+
+def parse(line):"""
+
+
+def test_file_that_appears_or_only_reorders_rows_reruns_its_readers_and_the_reduces(project: Project) -> None:
+    ordered = "yield from [(key, 1), (key, 2)][:: read(f'step-{number}')]"
+    fail_in_reduce(project, "def parse(line):", OPENING, "yield key, int(number)", ordered)
+    project.resume()
+    assert project.resume().reused == {"map": 4, "reduce": 2}
+    project.write("step-11", "-1")
+    assert project.resume().reused == {"map": 3, "reduce": 0}
+
+
+def test_working_files_of_a_task_do_not_count(project: Project) -> None:
+    work = """
+    calls = read("calls")
+    with open("calls", "w") as file:
+        file.write(str(calls + 1))
+    for name in ("deleted", jr.task().scratch_directory + "/left"):
+        os.link("calls", name + number)
+        read(name + number)
+    os.unlink("deleted" + number)
+    yield key, int"""
+    fail_in_reduce(project, "def parse(line):", OPENING, "    yield key, int", work)
+    assert project.resume().reused == ALL_MAPS
+
+
 def test_random_numbers_are_reused_unless_the_seed_changes(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     # Under pytest-xdist, __main__ has no source file, like a notebook, and so might have set a seed.
     monkeypatch.setattr("__main__.__file__", os.devnull, raising=False)
