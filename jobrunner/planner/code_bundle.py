@@ -146,6 +146,16 @@ def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> An
     return functools.lru_cache(**parameters)(function)
 
 
+def reduce_validated_call(value: Any) -> Any:
+    """Pickle the core of a `pydantic.validate_call` by its arguments. Return None for any other value.
+
+    Its own state includes all globals of the function's module, and cannot be unpickled.
+    """
+    if type(value).__name__ == "ValidateCallWrapper" and hasattr(value, "config_wrapper"):
+        return type(value), (value.function, value.config_wrapper.config_dict, value.validate_return, None)
+    return None
+
+
 def _reduce_cached_property(cached: "functools.cached_property[Any]") -> Any:
     """Pickle a cached property without the unpicklable lock that it holds in Python 3.11."""
     return _make_cached_property, (cached.func, cached.attrname)

@@ -36,7 +36,7 @@ import msgspec
 from jobrunner.api.definition import JobDefinition
 from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names, is_local_module
 from jobrunner.errors import SpecError
-from jobrunner.planner.code_bundle import CachedFunction, CodePickler, pickle_code, reduce_cached
+from jobrunner.planner.code_bundle import CachedFunction, CodePickler, pickle_code, reduce_cached, reduce_validated_call
 from jobrunner.runtime.loading import restore
 from jobrunner.runtime.loading.fingerprint import (
     ATOMS,
@@ -436,7 +436,7 @@ class _SnapshotPickler(CodePickler):
             return reduce_environment(value)
         if name := global_generator_name(value):
             return global_generator, (name,)
-        return super().reducer_override(value)
+        return reduce_validated_call(value) or super().reducer_override(value)
 
 
 class _TooLarge(Exception):

@@ -15,6 +15,7 @@ import dis
 import os
 import re
 import sys
+import typing
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
@@ -28,6 +29,7 @@ import msgspec
 from jobrunner.api.shipping.file_digests import PackageDigest, file_digest, package_digest
 from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names
 from jobrunner.api.shipping.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.functions.decorators import user_functions
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.planner.code_bundle import MAIN_ALIAS, Bundle
 from jobrunner.resume.records import digest
@@ -186,6 +188,17 @@ def _passed_globals(code: CodeType) -> Iterator[str]:
                 yield load.argval
 
 
+def _function_ids(functions: Iterable[Any]) -> set[int]:
+    """Return the ids of the user's functions in these functions of stages. A dataset fuses several into one."""
+    found = (one for function in functions for one in user_functions(function))
+    return {id(one.__func__ if isinstance(one, MethodType) else one) for one in found}
+
+
+def _hints(function: Any) -> dict[str, Any]:
+    """Return the annotations of a function or `partial`, with strings evaluated."""
+    return typing.get_type_hints(getattr(function, "func", function), include_extras=True)
+
+
 def _package_of(value: Any) -> str:
     """Return the top-level module that defines a module, function, class or instance."""
     if isinstance(value, ModuleType):
@@ -210,8 +223,7 @@ class _StageSnapshot(JobSnapshot):
         self._included: dict[_Statement, str] = {}  # With their modules.
         self._doubts: list[str] = []
         # A class often has both the map and the reduce function as methods.
-        self._other_methods = {id(one.__func__ if isinstance(one, MethodType) else one) for one in others}
-        self._other_methods -= {id(one.__func__ if isinstance(one, MethodType) else one) for one in functions.values()}
+        self._other_methods = _function_ids(others) - _function_ids(functions.values())
         self._skipped: list[tuple[Any, Place]] = []
         super().__init__(None, job.snapshot.home)
         self._own |= job.snapshot._own
@@ -382,6 +394,8 @@ class _StageSnapshot(JobSnapshot):
                 return [value.func, value.info]
             case "pydantic.TypeAdapter":
                 return [value._type, value._config]
+            case "pydantic.ValidateCallWrapper" if hasattr(value, "function"):  # It evaluates the annotations.
+                return [*super()._reduce(value), _hints(value.function)]
             case "msgspec.Factory":  # It cannot be pickled.
                 return [value.factory]
         return super()._reduce(value)

@@ -21,7 +21,7 @@ from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.planner.code_bundle import MAIN_ALIAS, REDUCERS, CachedFunction
+from jobrunner.planner.code_bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
 from jobrunner.runtime.random_numbers import global_generator_name, is_generator
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})
@@ -193,7 +193,7 @@ class Fingerprinter:
         if type(value) is CachedFunction and not self.is_named(value):
             return [value.__wrapped__, value.cache_parameters()]
         reducer = reduce_environment if value is os.environ else REDUCERS.get(type(value))
-        reduced = reducer(value) if reducer else value.__reduce_ex__(5)
+        reduced = reducer(value) if reducer else reduce_validated_call(value) or value.__reduce_ex__(5)
         if isinstance(reduced, str):  # The name of a global.
             module = getattr(value, "__module__", None)
             self.visit(sys.modules.get(module or ""))

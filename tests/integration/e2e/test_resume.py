@@ -146,6 +146,16 @@ def test_file_read_once_for_a_slot_counts_for_all_its_tasks(home: Home) -> None:
     assert home.totals == [(key, total * 2) for key, total in TOTALS]
 
 
+def test_map_function_that_pydantic_validates_runs_and_is_reused(home: Home) -> None:
+    home.edit("jr.Job(map=parse, reduce", "jr.Job(map=pydantic.validate_call(parse), reduce")
+    home.edit("def parse(line)", "import pydantic\ndef parse(line: str)")
+    home.edit("sum(number", "sun(number")
+    assert "NameError" in home.run(*home.job(), "--masters", 1, status=1)[1]
+    home.edit("sun(number", "sum(number")
+    home.run(*home.job(), "--masters", 1, "--resume")
+    assert (home.calls, home.totals) == ([*range(FILES)], TOTALS)
+
+
 def test_gc_fails_if_it_cannot_read_the_checkpoint(home: Home) -> None:
     assert "checkpoint: " in home.run("gc", "--checkpoint", "job.py/below", "--delete", status=2)[1]
 

@@ -198,6 +198,13 @@ class Model(pydantic.BaseModel):
         return size + {added}
 ADAPTER = pydantic.TypeAdapter(list[Model])
 """
+CHECKED = """
+import pydantic
+Size = typing.Annotated[int, pydantic.Field(le={most})]
+@pydantic.validate_call(validate_return=True)
+def checked(size: Size) -> int:
+    return size + {added}
+"""
 LARGE = {f"site-packages/lib/{number}.txt": "" for number in range(200)} | {
     "site-packages/lib/__init__.py": "",
     "site-packages/lib-1.dist-info/direct_url.json": "{}",
@@ -211,6 +218,12 @@ LARGE = {f"site-packages/lib/{number}.txt": "" for number in range(200)} | {
         pytest.param(INNER, "typing.get_type_hints(Outer)", {}, id="string annotation"),
         pytest.param(MODEL.format(factory=111, added=0), "Model()", {}, id="pydantic default"),
         pytest.param(MODEL.format(factory=0, added=111), "ADAPTER", {}, id="pydantic validator"),
+        pytest.param(CHECKED.format(added=111, most=0), "checked(1)", {}, id="validate_call"),
+        pytest.param(CHECKED.format(added=0, most=111), "checked(1)", {}, id="validate_call annotation"),
+        pytest.param(
+            "with open('words', 'rb') as file:\n    WORDS = pickle.load(file)", "WORDS", {"words": "V111\n."},
+            id="global from a pickle",
+        ),
         pytest.param("import msgspec\nclass Row(msgspec.Struct, tag='111'): pass", "Row()", {}, id="msgspec option"),
         pytest.param(
             "import msgspec\nclass Row(msgspec.Struct):\n    a: int = msgspec.field(default_factory=lambda: 111)",
