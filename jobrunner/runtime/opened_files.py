@@ -24,6 +24,7 @@ _HASHED_BYTES_MAX = 1 << 16
 _OPEN = open
 # What these open is input, output or code, which is compared elsewhere.
 _OTHER_OPENERS = (OWN_DIRECTORY, "<frozen importlib", linecache.__file__)
+_THREAD_POOL = "/concurrent/futures/thread.py"  # Its stack does not show who has submitted a call.
 
 # Pairs of a path and its version, from this process's tasks since the last one that could not leave state behind.
 opened: set[tuple[str, str]] = set()
@@ -103,10 +104,10 @@ class _Watcher:
 
 
 def _is_user_code(frame: FrameType) -> bool:
-    """Return whether the caller of a frame is the job's code, or a library that the job's code has called."""
+    """Return whether the caller of a frame is the job's code, or a library that the job's code may have called."""
     caller = frame.f_back
     while caller is not None and not (file := caller.f_code.co_filename).startswith(_OTHER_OPENERS):
-        if not (is_installed(file) or file.startswith("<frozen ")):
+        if file.endswith(_THREAD_POOL) or not (is_installed(file) or file.startswith("<frozen ")):
             return True
         caller = caller.f_back
     return False
