@@ -220,6 +220,15 @@ class JobOptions(TypedDict, total=False):
             False,
         ),
     ]
+    ignore_code_changes: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "When resuming, also reuse tasks whose map or reduce function has changed. Use it only if their earlier "
+            "output is still right.",
+            False,
+        ),
+    ]
     checkpoint: Annotated[
         str | PathLike[str] | None,
         Option(_URL, "Also keep finished work on this shared storage, so that it outlives workers and the cluster."),

@@ -33,7 +33,7 @@ from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_of
 from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
-from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.plan_values import EarlierCode, InputFile
 from jobrunner.spec.settings import ResumeSection
 from jobrunner.storage.urls import (
     canonical_url,
@@ -52,6 +52,10 @@ logger = logging.getLogger(__name__)
 _PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
 _REASONS_MAX = 3
 _TEMPORARY_OUTPUT = "jobrunner-result-"
+# Output of old and new code fits together only if both place, combine and encode records alike. `ignore_code_changes`
+# therefore ignores the first two of these roles, compares the others without what they reach, and the rest in full.
+_REDUCING = ("combine function", "kind of reduce function")
+_FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 
 # These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
 _PLAN_IGNORED = {
@@ -156,11 +160,13 @@ def _untouched(run: Run) -> list[InputFile]:
 class Resumption:
     """The finished work of one submission. Its methods are called in the order in which they are defined."""
 
-    def __init__(self, scope: str, settings: ResumeSection, checkpoint: str, kept: KeptWork | None) -> None:
+    def __init__(
+        self, scope: str, settings: ResumeSection, checkpoint: str, kept: KeptWork | None, *, ignores_code: bool
+    ) -> None:
         """Look for earlier work unless `kept` is None. Raises the errors of `find_history`."""
         self._settings, self._checkpoint, self._is_resuming = settings, checkpoint, kept is not None
         self._history = None if kept is None else find_history(scope, kept, checkpoint)
-        self._run = new_id()
+        self._run, self._ignores_code = new_id(), ignores_code
         self._lineage = self._history.lineage if self._history else scope + self._run
         self._slots = self._history.latest.slots if self._history else 0
         self._code: JobCodeFingerprints | None = None
@@ -184,7 +190,7 @@ class Resumption:
         if self._history is None or self._code is None or not isinstance(job.first.partition, TotalOrder):
             return None
         latest, code = self._history.latest, next(iter(self._code.stages.values()))
-        is_same = _limited(code.parts).items() <= latest.fingerprints[0].parts.items()
+        is_same = self._ignores_code or _limited(code.parts).items() <= latest.fingerprints[0].parts.items()
         cuts = next((stage.shuffle.cuts for stage in latest.stages if stage.shuffle.cuts is not None), None)
         return cuts if is_same and cuts is not None and len(cuts) == reducers - 1 else None
 
@@ -196,7 +202,11 @@ class Resumption:
         if self._history is not None and self._code is not None:
             if not self._code.fingerprinter.may_be_seeded():
                 plan = replace(plan, seeds=self._history.latest.seeds)
-            plan, matches = with_reusable(_with_earlier_splits(plan, self._history), self._history)
+            if self._ignores_code and plan.resume is not None and -1 in plan.resume.class_order:
+                gone = plan.resume.classes[plan.resume.class_order.index(-1)]
+                raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {gone}")
+            plan = _with_earlier_splits(plan, self._history, ignores_code=self._ignores_code)
+            plan, matches = with_reusable(plan, self._history, ignores_code=self._ignores_code)
             _refuse_second_append(plan, matches, self._history)
             for line in _describe(plan, matches, self._history):
                 logger.warning("resume: %s", line)
@@ -233,6 +243,7 @@ class JobCodeFingerprints:
         formats, nodes = steps[0].formats, job.stages
         named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
+        self._frames: dict[tuple[str, int], CodeFingerprint] = {}
         ends = iter([*[node.first_source for node in nodes if not node.parents][1:], len(job.sources)])
         for node in nodes:
             for source in (0,) if node.parents else range(node.first_source, next(ends)):
@@ -242,6 +253,9 @@ class JobCodeFingerprints:
                 if node.output:  # Other stages leave their named outputs to a side stage.
                     roles |= named | {f"format of output {node.output}": formats.get(node.output)}
                 self.stages[node.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
+                frame = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
+                if frame:
+                    self._frames[node.name, source] = self.fingerprinter.of(frame, functions)
         written = {f"format of output {node.output}": formats.get(node.output) for node in nodes if node.output}
         self._side_stage = self.fingerprinter.of(named | written, functions)
         self._classes = self.fingerprinter.class_names()
@@ -259,15 +273,17 @@ class JobCodeFingerprints:
         sides = {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
         for (name, source), code in [*self.stages.items(), *sides.items()]:
             stage = plan.stage(StageName(name))
-            parts = (
-                shared | _limited(code.parts) | dict.fromkeys(code.doubts, run) | _settings_parts(plan, stage, source)
-            )
+            settings = shared | _settings_parts(plan, stage, source)
+            parts = _limited(code.parts) | dict.fromkeys(code.doubts, run) | settings
+            fixed = code if stage.is_side else self._frames.get((name, source))
+            reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
+            frame = digest(settings, reducing, fixed and (fixed.parts, fixed.doubts and run))
             parents = {edge.source for edge in stage.inputs}
             variables = {
                 *code.variables,
                 *(each for one in fingerprints if one.stage in parents for each in one.variables),
             }
-            fingerprints.append(Fingerprint(name, source, parts, tuple(sorted(variables)), code.uses_position))
+            fingerprints.append(Fingerprint(name, source, parts, tuple(sorted(variables)), code.uses_position, frame))
         # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
         earlier = history.latest.classes if history else ()
         classes = tuple(dict.fromkeys([*earlier, *self._classes]))
@@ -325,23 +341,25 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
 # --- reusable tasks --------------------------------------------------------------------------------------------------
 
 
-def _with_earlier_splits(plan: JobPlan, history: "History") -> JobPlan:
+def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: bool) -> JobPlan:
     from jobrunner.planner.build import with_splits
     from jobrunner.resume.matching import keep_splits, with_layout
 
     if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
         return plan  # Such a stage pairs the tasks of its parents by number.
-    earlier, splits = keep_splits(run_of(plan), history)
+    earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
     files = [with_layout(file, earlier[at]) if at in earlier else file for at, file in enumerate(plan.inputs)]
     return with_splits(plan, files, splits)
 
 
-def with_reusable(plan: JobPlan, history: "History") -> "tuple[JobPlan, dict[str, StageMatch]]":
+def with_reusable(
+    plan: JobPlan, history: "History", *, ignores_code: bool = False
+) -> "tuple[JobPlan, dict[str, StageMatch]]":
     """Return the plan with the location of each reusable task's record, and the outcome for each stage."""
     from jobrunner.resume.matching import match
 
     assert plan.resume is not None
-    matches = match(run_of(plan), history)
+    matches = match(run_of(plan), history, ignores_code=ignores_code)
     journals: dict[tuple[str, str], int] = {}
 
     def locate(task: "KeptTask | None") -> tuple[int, int, int] | None:
@@ -358,7 +376,10 @@ def with_reusable(plan: JobPlan, history: "History") -> "tuple[JobPlan, dict[str
     environments = {id: history.environments[id] for id in used}
     opened = {name: sorted(one.opened) for name, one in matches.items() if one.reusable and one.opened}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
-    return replace(plan, resume=resume), matches
+    earlier_code = tuple(
+        EarlierCode(name, job, tuple(tasks)) for name, one in matches.items() for job, tasks in one.earlier_code.items()
+    )
+    return replace(plan, resume=resume, output=replace(plan.output, earlier_code=earlier_code)), matches
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
@@ -379,6 +400,9 @@ def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History
         one = matches[stage.name]
         common = one.reasons.most_common(_REASONS_MAX)
         reasons = [f"{count} must run because {reason}" for reason, count in common]
+        reasons[:0] = [
+            f"{len(tasks)} of them ran with the code of job {job}" for job, tasks in one.earlier_code.items()
+        ]
         if others := one.reasons.total() - sum(count for _, count in common):
             reasons.append(f"{others} for other reasons")
         yield "; ".join([f"{stage.name}: {len(one.reusable)} of {stage.tasks} tasks can be reused", *reasons])

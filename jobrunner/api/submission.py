@@ -343,10 +343,13 @@ def _resumption(
     options, user = request.options, request.options["user"] or this_user()
     if spec.limit and (options["resume"] or options["checkpoint"]):
         raise SpecError("limit: given together with resume or checkpoint, allowed: one of them")
+    if options["ignore_code_changes"] and not options["resume"]:
+        raise SpecError("ignore_code_changes: given without resume, allowed: only with it")
     keeping = msgspec.structs.replace(settings.resume, bytes_max=0) if spec.limit else settings.resume
     checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output) if options["checkpoint"] else ""
     work = (kept(user, output) if kept else KeptWork()) if options["resume"] else None
-    return Resumption(scope_for(user, output, spec.name), keeping, checkpoint, work)
+    scope = scope_for(user, output, spec.name)
+    return Resumption(scope, keeping, checkpoint, work, ignores_code=options["ignore_code_changes"])
 
 
 def _sources(job: JobDefinition, urls: tuple[str, ...]) -> tuple[tuple[str, ...], ...]:

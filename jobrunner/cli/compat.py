@@ -24,15 +24,24 @@ if TYPE_CHECKING:
 # `limit` could not limit a `mapper_raw`, which reads its file itself.
 _REPLACED = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
-    "rate_limit", "resume", "limit",
+    "rate_limit", "resume", "ignore_code_changes", "limit",
 )  # fmt: skip
 _MRJOB = Extra("mrjob", ("mrjob", "pipes", "distutils"))
+
+
+def _refuse_resume(is_given: bool) -> None:
+    if is_given:
+        raise SpecError("--resume: not supported for Hadoop jobs, because changes to their programs cannot be detected")
+
+
+_RefusedResume = Annotated[bool, typer.Option("--resume", hidden=True, callback=_refuse_resume)]
 
 
 @takes_options_of(run, without=(*_REPLACED, "output", "reducers"))
 def streaming(
     options: dict[str, Any],
     words: Annotated[list[str] | None, typer.Argument(metavar="HADOOP_OPTIONS", show_default=False)] = None,
+    resume: _RefusedResume = False,
 ) -> None:
     """Run a Hadoop Streaming job and wait for it to finish.
 
@@ -73,6 +82,7 @@ def mrjob(
         list[str] | None,
         typer.Argument(metavar="INPUT", help="Inputs, then -- and the script's own options.", show_default=False),
     ] = None,
+    resume: _RefusedResume = False,
 ) -> None:
     """Run an mrjob script and wait for it to finish.
 

@@ -20,7 +20,7 @@ from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
-from jobrunner.spec.plan_values import CommitPlan, FormatEntry, IfExists, InputFile
+from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile
 from jobrunner.storage.urls import shown_url
 
 
@@ -47,6 +47,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
     formats: list[FormatEntry] = []
     limit: int = 0
+    earlier_code: list[EarlierCode] = []
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -89,6 +90,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     formats: list[FormatEntry] = []  # One per output. In older manifests, the extension identifies the format.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # The job was a trial, which read only this many records of each input.
+    earlier_code: list[EarlierCode] = []  # The job was resumed with `ignore_code_changes`.
 
     @property
     def outputs(self) -> list[str]:
@@ -132,6 +134,7 @@ def make_record(
     keeps_hidden: bool = False,
     formats: Sequence[FormatEntry] = (),
     limit: int = 0,
+    earlier_code: Sequence[EarlierCode] = (),
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
@@ -146,6 +149,7 @@ def make_record(
         keeps_hidden,
         formats=list(formats),
         limit=limit,
+        earlier_code=list(earlier_code),
     )
     _check_files(record.winners, where=f"the winners of {job}")
     return record
@@ -165,6 +169,7 @@ def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False)
         keeps_hidden=keeps_hidden,
         formats=plan.output.formats,
         limit=plan.output.limit,
+        earlier_code=plan.output.earlier_code,
     )
 
 
@@ -246,6 +251,7 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
         record.formats,
         _row_schemas(record),
         limit=record.limit,
+        earlier_code=record.earlier_code,
     )
 
 

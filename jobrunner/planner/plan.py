@@ -156,6 +156,7 @@ class Fingerprint(PlanValue, frozen=True):
     parts: dict[str, str]  # Hashes, by the name that messages use.
     variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
     uses_position: bool = False  # Its output may depend on a task's number.
+    frame: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
 
 
 class ResumePlan(PlanValue, frozen=True, omit_defaults=True):

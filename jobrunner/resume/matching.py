@@ -7,6 +7,9 @@ A task is identified by its key, never by its number:
 A record with the same key is reusable if its files exist, and if the values that the task or its ancestors read are
 unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
 opened, and the checksums.
+
+With `ignores_code`, keys contain only the frame of each fingerprint. Such a run records which tasks it took from
+earlier code, so that no later run mistakes them, or what was computed from them, for the output of its own code.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -115,7 +118,11 @@ def _has_version(file: InputFile) -> bool:
     return file.split is not None or bool(file.etag) or (file.mtime_ns > 0 and file.bytes != UNSIZED)
 
 
-def task_keys(run: Run) -> dict[str, list[str]]:
+def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
+    return fingerprint.frame if ignores_code else fingerprint.parts
+
+
+def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
     """Return the key of each task, by stage."""
     find, keys = _fingerprints(run), dict[str, list[str]]()
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
@@ -124,7 +131,7 @@ def task_keys(run: Run) -> dict[str, list[str]]:
     def of_stage(name: str, source: int | None) -> tuple[str, bool]:
         fingerprint = find(name, source)
         assert fingerprint is not None, name
-        return digest(name, fingerprint.parts), fingerprint.uses_position
+        return digest(name, _code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
 
     for stage in run.stages:
         single = [keys[parent] for parent in stage.one_to_one]
@@ -148,13 +155,31 @@ class StageMatch(msgspec.Struct):
     reusable: dict[int, KeptTask] = {}
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
     opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
+    authors: dict[int, str] = {}  # By partition: the job whose other code produced the output, or "".
+
+    @property
+    def earlier_code(self) -> dict[str, list[int]]:
+        """The reusable partitions that other code produced, by its job."""
+        found: dict[str, list[int]] = {}
+        for partition in filter(self.authors.get, self.reusable):
+            found.setdefault(self.authors[partition], []).append(partition)
+        return found
 
 
 class _Matcher:
-    def __init__(self, run: Run, history: History) -> None:
-        self._run, self._history = run, history
-        self._keys = task_keys(run)
-        self._earlier_keys = {id: task_keys(one) for id, one in history.runs.items()}
+    def __init__(self, run: Run, history: History, *, ignores_code: bool) -> None:
+        self._run, self._history, self._ignores_code = run, history, ignores_code
+        runs = {**history.runs, "": run}
+        self._exact_keys = {id: task_keys(one) for id, one in runs.items()}
+        keys = {id: task_keys(one, ignores_code=True) for id, one in runs.items()} if ignores_code else self._exact_keys
+        self._keys, self._earlier_keys = keys[""], {id: keys[id] for id in history.runs}
+        self._authors = {
+            (id, one.stage, partition): one.job
+            for id, earlier in history.runs.items()
+            for one in earlier.earlier_code
+            for partition in one.tasks
+        }
+        self._mixed = {id: _mixed_stages(one) for id, one in history.runs.items()}
         self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
@@ -185,13 +210,25 @@ class _Matcher:
                     reason = "the tasks before them opened too many files to compare"
                 elif objection := self._objection(task, partition, inherited):
                     reason = objection
-                else:
-                    result.reusable[partition] = task
+                elif (other := self._other_code(task, partition)) and not self._ignores_code:
+                    reason = "their output comes from earlier code"
+                elif not other or result.authors.get(partition) != "":  # The current code's output is preferred.
+                    result.reusable[partition], result.authors[partition] = task, other
             if key not in kept:
                 reads.update(*self._changed.values())
             if partition not in result.reusable:
                 result.reasons[reason] += 1
         return result
+
+    def _other_code(self, task: KeptTask, partition: int) -> str:
+        """Return the job whose code produced a record or its input, or "" if that code is the current one."""
+        run, attempt = task.record.run, task.record.report.attempt
+        if job := self._authors.get((run, attempt.stage, attempt.partition)):
+            return job
+        is_same = (
+            self._exact_keys[run][attempt.stage][attempt.partition] == self._exact_keys[""][attempt.stage][partition]
+        )
+        return "" if is_same and attempt.stage not in self._mixed[run] else self._history.runs[run].job
 
     def _objection(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
@@ -214,9 +251,9 @@ class _Matcher:
         now, before = self._fingerprint(stage.name, source), self._latest_fingerprint(stage.name, source)
         if now is None or before is None:
             return "the stage or its input is new"
-        if doubts := [name for name, value in now.parts.items() if value == self._run.run]:
-            return doubts[0]
-        if now.parts != before.parts:
+        if _code(now, ignores_code=self._ignores_code) != _code(before, ignores_code=self._ignores_code):
+            if doubts := [name for name, value in now.parts.items() if value == self._run.run]:
+                return doubts[0]
             differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
             return _changed(differing or now.parts.keys() ^ before.parts.keys())
         if source is None:
@@ -243,6 +280,15 @@ class _Matcher:
                     result.reasons["their column types may come from a task that changed"] += 1
 
 
+def _mixed_stages(run: Run) -> set[str]:
+    """Return the stages of a run that read output of earlier code, directly or not."""
+    kept, mixed = {one.stage for one in run.earlier_code}, set[str]()
+    for stage in run.stages:
+        if any(edge.source in kept or edge.source in mixed for edge in stage.inputs):
+            mixed.add(stage.name)
+    return mixed
+
+
 def _files(task: KeptTask) -> list[OutputFile]:
     return task.record.report.files if isinstance(task.record.report, OutputDone) else []
 
@@ -258,9 +304,9 @@ def _changed(names: Iterable[str]) -> str:
     return f"{', '.join(names[:_NAMED_MAX])}{more} changed"
 
 
-def match(run: Run, history: History) -> dict[str, StageMatch]:
+def match(run: Run, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
     """Return what each stage of `run` may reuse."""
-    matcher = _Matcher(run, history)
+    matcher = _Matcher(run, history, ignores_code=ignores_code)
     matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
     matcher.drop_widened(matches)
     return matches
@@ -280,7 +326,9 @@ def _identity(file: InputFile) -> InputFile:
     return with_layout(file, InputFile("", 0, 0))
 
 
-def keep_splits(run: Run, history: History) -> tuple[dict[int, InputFile], dict[str, list[list[FileRange]]]]:
+def keep_splits(
+    run: Run, history: History, *, ignores_code: bool
+) -> tuple[dict[int, InputFile], dict[str, list[list[FileRange]]]]:
     """Return the splits of each stage that reads any, including those of finished tasks whose files are unchanged.
 
     The first result maps file indexes to the earlier files whose layout those splits assume.
@@ -304,7 +352,7 @@ def keep_splits(run: Run, history: History) -> tuple[dict[int, InputFile], dict[
         if (
             now is None
             or before is None
-            or now.parts != before.parts
+            or _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code)
             or not split
             or min(one.file for one in split) < 0
         ):

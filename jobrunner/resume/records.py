@@ -13,7 +13,7 @@ import msgspec
 from jobrunner.checksum import crc32
 from jobrunner.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
-from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.plan_values import EarlierCode, InputFile
 from jobrunner.storage.urls import shown_url
 
 JOURNAL = ".jsonl"
@@ -44,6 +44,7 @@ class Run(Record, frozen=True):
     classes: tuple[str, ...]  # This field and the next two are as in ResumePlan.
     memo_classes: int
     slots: int
+    earlier_code: tuple[EarlierCode, ...] = ()
 
 
 class Environment(Record, frozen=True):
@@ -97,6 +98,7 @@ def run_of(plan: JobPlan) -> Run:
     return Run(
         resume.run, plan.job, shown_url(plan.output.url), list(map(_without_secrets, plan.inputs)), plan.splits,
         plan.stages, resume.fingerprints, values, plan.seeds, resume.classes, resume.memo_classes, resume.slots,
+        plan.output.earlier_code,
     )  # fmt: skip
 
 

@@ -99,6 +99,14 @@ class FormatEntry(msgspec.Struct, frozen=True):
     options: str = "{}"  # A JSON object, in a string because any `name` or `path` key in a manifest denotes a file.
 
 
+class EarlierCode(msgspec.Struct, frozen=True):
+    """Tasks of a stage, by number, that may keep output which the different code of an earlier job produced."""
+
+    stage: str
+    job: str
+    tasks: tuple[int, ...]
+
+
 class OutputTarget(PlanValue, frozen=True):
     """An output that a committer has validated."""
 
@@ -131,6 +139,7 @@ class OutputPlan(PlanValue, frozen=True):
     formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest. Older clients send none.
     is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
     limit: int = 0  # The job is a trial, which reads only this many records of each input.
+    earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
 
 
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):

@@ -1,6 +1,8 @@
 """A project whose job runs in this process, with the real planner, tasks and committer, and keeps finished work."""
 
+import contextlib
 import importlib
+import json
 import linecache
 import shutil
 import sys
@@ -44,6 +46,7 @@ class Outcome(msgspec.Struct):
     error: Exception | None = None
     files: dict[str, bytes] = {}
     records: list[Any] = []
+    manifest: dict[str, Any] = {}
 
 
 class _Attempts(LocalAttempts):
@@ -127,6 +130,8 @@ class Project:
         try:
             committer.publish(Winners(attempts.run_final_stages(plan), {}))
             outcome.records = list(open_output("out"))
+            with contextlib.suppress(FileNotFoundError):  # A table has none.
+                outcome.manifest = json.loads(Path("out/_SUCCESS").read_text())
             files = (path for path in Path("out").rglob("*") if path.is_file() and path.name != "_SUCCESS")
             outcome.files = {str(path): path.read_bytes() for path in files}
         except Exception as error:
@@ -143,7 +148,8 @@ class Project:
         """Resume the job, and check its output and counters against those of a fresh run."""
         resumed = self.run(settings, resume=True, **options)
         assert resumed.error is None, resumed.error
-        fresh = self.run((settings or {}) | {"resume.bytes_max": 0}, **options | {"checkpoint": None})
+        options |= {"checkpoint": None, "ignore_code_changes": False}
+        fresh = self.run((settings or {}) | {"resume.bytes_max": 0}, **options)
         assert resumed.records == fresh.records
         assert without_phases(resumed.counters) == without_phases(fresh.counters)
         if [stage.tasks for stage in resumed.plan.stages] == [stage.tasks for stage in fresh.plan.stages]:

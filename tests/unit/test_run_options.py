@@ -41,6 +41,7 @@ EXAMPLE = {
     "if_exists": "replace",
     "job_id": UUID,
     "resume": True,
+    "ignore_code_changes": True,
     "checkpoint": "s3://bucket/kept",
     "name": "nightly",
     "queue": "etl",

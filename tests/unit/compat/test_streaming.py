@@ -104,6 +104,12 @@ def test_option_that_could_change_the_result_is_refused(options: str, named: str
         job_of(options)
 
 
+@pytest.mark.parametrize("command", ["streaming -input in -mapper cat", "mrjob count.py in"])
+def test_resume_is_refused_with_its_reason(command: str) -> None:
+    done = subprocess.run([sys.executable, "-m", "jobrunner", *command.split(), "--resume"], capture_output=True)
+    assert done.returncode == 2 and b"--resume: not supported for Hadoop jobs" in done.stderr
+
+
 def test_harmless_options_are_named_in_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         job_of("-mapper cat -libjars a.jar -verbose -D mapreduce.map.memory.mb=1 -D my.own=1 -D mapred.reduce.tasks=2")

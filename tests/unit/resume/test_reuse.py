@@ -161,15 +161,16 @@ def test_environment_variable_and_package_version_are_compared(
     [
         "open('add').read()",
         "pathlib.Path('add').read_text()",
-        "numpy.loadtxt(os.path.abspath('add'))",
+        "numpy.fromfile(os.path.abspath('add'), 'u1')[0]",
         "open('link').read(1)",
+        "concurrent.futures.ThreadPoolExecutor().submit(pathlib.Path('add').read_text).result()",
     ],
 )
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_file_that_a_function_opens_is_compared(project: Project, use: str) -> None:
     project.write("add", "1")
     os.symlink("add", "link")
-    imports = "import numpy, pathlib, random"
+    imports = "import concurrent.futures, numpy, pathlib"
     fail_in_reduce(project, "int(number)", f"int(number) + int({use})", "import random", imports)
     project.write("add", "1")
     assert project.resume().reused == ALL_MAPS
@@ -229,6 +230,60 @@ def test_task_that_read_its_number_reruns_under_another(project: Project) -> Non
     fail_in_reduce(project, "int(number)", "jr.task().partition")
     project.write("in/1a.txt", "a 100\n")
     assert project.resume().reused == {"map": 2, "reduce": 0}
+
+
+IGNORING = {"resume": True, "ignore_code_changes": True}
+
+
+def test_output_of_earlier_code_is_kept_on_request_and_never_passes_for_current(project: Project) -> None:
+    project.write("in/3.txt", "a oops\n")
+    project.write("flow.py", FLOW.replace("lsit", "list"))
+    first = project.run()
+    project.edit("int(number)", "-int(number.replace('oops', '7'))")
+    with pytest.raises(SpecError, match="without resume"):
+        project.plan(ignore_code_changes=True)
+    mixed = project.run({"input.split_files_max": 9}, **IGNORING)
+    assert (mixed.reused, dict(mixed.records)["a"]) == ({"map": 3, "reduce": 0}, [0, 1, 2, -7])
+    maps = {"stage": "map", "job": first.plan.job, "tasks": [0, 1, 2]}
+    assert mixed.manifest["earlier_code"] == [maps]
+    reduces = {"stage": "reduce", "job": mixed.plan.job, "tasks": [0, 1]}
+    assert project.run(**IGNORING).manifest["earlier_code"] == [maps, reduces]
+    exact = project.resume()
+    assert exact.reused == {"map": 1, "reduce": 0} and "earlier_code" not in exact.manifest
+    assert "earlier_code" not in project.run(**IGNORING).manifest
+
+
+def test_reduce_of_rows_that_earlier_code_ordered_is_not_reused(project: Project) -> None:
+    fail_in_reduce(project, "yield key, int(number)", "yield from [(key, 1), (key, 2)]")
+    project.edit("(key, 1), (key, 2)", "(key, 2), (key, 1)")
+    assert project.run(**IGNORING).reused == ALL_MAPS
+    assert project.resume().reused == NO_MAPS
+
+
+@pytest.mark.parametrize(
+    ("option", "old", "new"),
+    [
+        ("partition=lambda key, count: (ord(key) + SHIFT) % count", "SHIFT = 0", "SHIFT = 1"),
+        ("combine=jr.Max()", "Max", "Min"),
+        ("sort_values=False", "False", "True"),
+    ],
+)
+def test_ignoring_code_changes_never_mixes_two_shuffles(project: Project, option: str, old: str, new: str) -> None:
+    fail_in_reduce(project, "reduce=total", f"reduce=total, {option}", "import random", "SHIFT = 0")
+    project.edit("int(number)", "+int(number)")
+    assert project.resume(ignore_code_changes=True).reused == ALL_MAPS
+    project.edit(old, new)
+    assert project.resume(ignore_code_changes=True).reused == NO_MAPS
+
+
+def test_ignoring_code_changes_still_compares_input_parameters_and_fields(project: Project) -> None:
+    fail_in_reduce(project, "def parse(line):", CLASSES, "int(number)", "Point(jr.param('x', 0)).x + int(number)")
+    project.write("in/1.txt", "a 100\n")
+    assert project.resume(ignore_code_changes=True).reused == {"map": 3, "reduce": 0}
+    assert project.resume(ignore_code_changes=True, params={"x": 1}).reused == NO_MAPS
+    project.edit("    x: int", "    x: int\n    z: int = 0")
+    with pytest.raises(SpecError, match=r"flow\.Point"):
+        project.plan(**IGNORING)
 
 
 CLASSES = """
@@ -490,11 +545,12 @@ job = rows.join(most, on="key", broadcast=False).sort("number").to_job("jsonl")
 """
 
 
-def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project) -> None:
+@pytest.mark.parametrize("key", ["key", "pickle.loads(pickle.dumps(key))"])
+def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project, key: str) -> None:
     def kept(outcome: Outcome) -> list[bool]:
         return [outcome.reused[stage.name] == stage.tasks for stage in outcome.plan.stages]
 
-    project.write("flow.py", DATASET)
+    project.write("flow.py", "import pickle" + DATASET.replace('key, "number"', f'{key}, "number"'))
     assert isinstance(project.run().error, NameError)
     project.edit("mx(", "max(")
     assert kept(project.resume())[:3] == [True, True, False]
