@@ -171,8 +171,8 @@ class _Matcher:
         self._run, self._history, self._ignores_code = run, history, ignores_code
         runs = {**history.runs, "": run}
         self._exact_keys = {id: task_keys(one) for id, one in runs.items()}
-        keys = {id: task_keys(one, ignores_code=True) for id, one in runs.items()} if ignores_code else self._exact_keys
-        self._keys, self._earlier_keys = keys[""], {id: keys[id] for id in history.runs}
+        used = {id: task_keys(one, ignores_code=True) for id, one in runs.items()} if ignores_code else self._exact_keys
+        self._keys, self._earlier_keys = used[""], {id: used[id] for id in history.runs}
         self._authors = {
             (id, one.stage, partition): one.job
             for id, earlier in history.runs.items()

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
+from jobrunner import system
 from jobrunner.formats.encoding import escape_surrogates
 from jobrunner.runtime.loading.importing import OWN_DIRECTORY, is_installed
 
@@ -90,7 +91,7 @@ class _Watcher:
             own, real = os.path.realpath(self._directory) + os.sep, os.path.realpath(path)
         except (OSError, ValueError):
             return None
-        if real.startswith((own, "/proc/", "/sys/")) or is_installed(real):
+        if real.startswith((own, *system.KERNEL_DIRECTORIES)) or is_installed(real):
             return None
         if path.startswith((own, self._directory + os.sep)):  # A link among the shipped files, which move.
             path = real

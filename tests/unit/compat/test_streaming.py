@@ -106,7 +106,8 @@ def test_option_that_could_change_the_result_is_refused(options: str, named: str
 
 @pytest.mark.parametrize("command", ["streaming -input in -mapper cat", "mrjob count.py in"])
 def test_resume_is_refused_with_its_reason(command: str) -> None:
-    done = subprocess.run([sys.executable, "-m", "jobrunner", *command.split(), "--resume"], capture_output=True)
+    words = [sys.executable, "-m", "jobrunner", *command.split(), "--resume"]
+    done = subprocess.run(words, capture_output=True, check=False)
     assert done.returncode == 2 and b"--resume: not supported for Hadoop jobs" in done.stderr
 
 
