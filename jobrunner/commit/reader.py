@@ -273,19 +273,38 @@ def _arrow_schema(paths: list[str], options: dict[str, Any], columns: dict[str, 
     """Return a unified schema for all parts, whose column types may differ. `columns` are those of rows, if any."""
     import pyarrow.dataset
 
-    from jobrunner.formats.values.types import arrow_type
-
     if isinstance(options["format"], pyarrow.dataset.CsvFileFormat):
         names = pyarrow.dataset.dataset(paths[0], **options).schema.names
         return pyarrow.schema([(name, pyarrow.string()) for name in names])
-    # Arrow would take text in JSON for a timestamp if it looks like one, and drop the time zone of a real one.
-    known = {name: arrow_type(kind) for name, kind in columns.items() if str(kind).split()[0] in ("str", "datetime")}
+    is_json = bool(columns) and options["format"] == "json"
 
     def schema_of(path: str) -> Any:
         found = pyarrow.dataset.dataset(path, **options).schema
-        return pyarrow.schema([field.with_type(known.get(field.name, field.type)) for field in found], found.metadata)
+        return pyarrow.schema(list(_written_type(pyarrow.struct(list(found)), columns))) if is_json else found
 
     return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
+
+
+def _written_type(found: Any, kind: Any) -> Any:
+    """Correct the type that Arrow has inferred from JSON, given the column type that the tasks recorded.
+
+    Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
+    """
+    import pyarrow as pa
+
+    from jobrunner.formats.values.types import arrow_type
+
+    if pa.types.is_struct(found):
+        kinds = kind if isinstance(kind, dict) else dict.fromkeys((field.name for field in found), kind)
+        return pa.struct([field.with_type(_written_type(field.type, kinds.get(field.name))) for field in found])
+    if pa.types.is_list(found):
+        return pa.list_(_written_type(found.value_type, kind[1] if isinstance(kind, list) and kind[1:] else kind))
+    name = str(kind).split()[0]
+    if name in ("str", "datetime") and (pa.types.is_timestamp(found) or found in (pa.string(), pa.null())):
+        return arrow_type(kind)
+    if name in ("int", "uint", "bigint") and pa.types.is_floating(found):
+        return arrow_type("bigint")
+    return pa.string() if pa.types.is_timestamp(found) and name != "date" else found
 
 
 _READ_BYTES = 1 << 20

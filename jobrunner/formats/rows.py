@@ -33,7 +33,7 @@ from jobrunner.formats.values import rows as row_values
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair
 from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
-from jobrunner.storage.partition_columns import PARTITION_TYPES, partition_directory
+from jobrunner.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
 
 _CHUNK_ROWS_MIN, _CHUNK_ROWS_MAX = 16, 4_096
 _CHUNK_BYTES = 1 << 21
@@ -223,6 +223,8 @@ class RowBuffer:
             raise BadOutput(
                 f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
             )
+        if reason := describe_hidden_field(self._partition_by, json.loads(self.types or self.schema)):
+            raise BadOutput(reason)
         if self.records and not len(self.file_schema()):
             raise BadOutput(f"the rows have no fields{' besides partition_by' if self._partition_by else ''}")
         with as_bad_output():

@@ -25,7 +25,7 @@ from jobrunner.formats.outputs import (
 )
 from jobrunner.formats.spool import Spool, Workspace
 from jobrunner.spec.column_types import ColumnType, encode_schema, merge_types
-from jobrunner.storage.partition_columns import PARTITION_TYPES
+from jobrunner.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 
 _ROWS = 1 << 16  # Rows per row group or record batch of pairs.
 _HELD_BYTES = 1 << 25  # Maximum size of the tables in memory. The others wait in a spool.
@@ -53,6 +53,8 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         if len(set(names)) < len(names) or not set(names) > set(self.partition_by):
             allowed = "different names, which include those of partition_by and at least one more"
             raise SpecError(f"{word}: found a schema with the fields {names}, allowed: {allowed}")
+        if reason := describe_hidden_field(self.partition_by, names):
+            raise SpecError(f"{word}: {reason}")
         for field in map(self.schema.field, self.partition_by):
             if str(row_values.row_type(field.type)) not in PARTITION_TYPES:
                 found = f"partition_by {field.name!r} of type {field.type}"

@@ -8,7 +8,7 @@ digits and `-_.~` is percent-encoded, and all other characters stay as they are.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
 from functools import lru_cache
 from typing import Any
@@ -34,8 +34,18 @@ def check_partition_names(word: str, names: Sequence[str]) -> None:
         if not isinstance(name, str) or not name.isprintable() or name[:1] in "_." or _ESCAPED.search(name):
             allowed = "field names of letters, digits and -_.~ that do not start with _ or ., which readers would skip"
             raise SpecError(f"{word}: found partition_by {name!r}, allowed: {allowed}")
-    if len(set(names)) < len(names):
-        raise SpecError(f"{word}: found partition_by {list(names)}, allowed: different names")
+    if len(set(map(str.lower, names))) < len(names):
+        raise SpecError(f"{word}: found partition_by {list(names)}, allowed: names that differ in more than case")
+
+
+def describe_hidden_field(partition_by: Sequence[str], fields: Iterable[str]) -> str:
+    """Describe a field that a partition column would replace in readers that ignore case, or return ""."""
+    columns = {name.lower(): name for name in partition_by}
+    for field in fields:
+        if (column := columns.get(field.lower(), field)) != field:
+            reason = "so DuckDB and Spark would read only one of them; rename one"
+            return f"partition_by: the fields {column!r} and {field!r} differ only in case, {reason}"
+    return ""
 
 
 def partition_directory(name: str, value: str | int | date | None) -> str:

@@ -112,6 +112,11 @@ def test_splits_pin_the_snapshot(lake: Lake) -> None:
         lake.read(**dict.fromkeys(pinned, 99))
 
 
+def test_table_that_is_named_twice_is_read_once(lake: Lake) -> None:
+    lake.write([{"n": 1}])
+    assert len(list(lake.format().splits([lake.name, f"{lake.location}/"], ReadContext()))) == 1
+
+
 def test_empty_and_missing_tables(lake: Lake, tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="does not exist"):
         lake.read()

@@ -469,6 +469,30 @@ def test_job_is_refused_before_any_work(lake: Lake, tmp_path: Path, fields: Any,
     assert list(tmp_path.iterdir()) == []
 
 
+def test_output_inside_a_table_is_refused(lake: Lake) -> None:
+    """The table would lack the rows, and a vacuum would delete them."""
+    lake.write(ONE, partition_by=["day"])
+
+    def submit(path: str, format: Any) -> None:
+        job = jr.Job(map=lambda n: [{"n": n}], output_format=format)
+        prepare(job, make_request(job, items=[1], output=f"{lake.location}/{path}"), Settings(), slots=lambda: 1)
+
+    for path, format in (("day=b", "parquet"), ("data/day=b", "csv"), ("data/inner", "delta")):
+        with pytest.raises(SpecError, match=f"is inside {lake.location}, an? {lake.kind.title()} table"):
+            submit(path, format)
+    submit("_exports/today", "parquet")
+
+
+def test_iceberg_names_and_transforms_are_checked_before_any_work(iceberg: Lake) -> None:
+    for text in ("week(t)", "bucket(id, 4)", "bucket(0, id)"):
+        with pytest.raises(SpecError, match=r"found partition_by .*bucket\(N, c\)"):
+            iceberg.format(partition_by=[text])
+    assert list(map(str, iceberg.format(partition_by=["days(t)"]).partition_fields())) == ["day(t)"]
+    iceberg.name = "lake.shop.sales"
+    with pytest.raises(SpecError, match=r"allowed in a SQL catalog: namespace\.table"):
+        iceberg.submit()
+
+
 def test_trial_creates_a_table_but_does_not_change_one(lake: Lake) -> None:
     job = jr.Job(map=lambda n: [{"n": n}], output_format=lake.format(mode="append"))
     request = make_request(job, items=[1, 2], output=lake.name, limit=1)

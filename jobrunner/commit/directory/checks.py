@@ -9,8 +9,9 @@ import os
 from collections.abc import Iterable, Sequence
 
 from jobrunner.commit.directory.disk import PosixDisk
-from jobrunner.commit.directory.paths import SUCCESS, staging_paths
+from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
+from jobrunner.commit.nesting import refuse_nested
 from jobrunner.errors import SpecError
 from jobrunner.ids import job_id_from_number
 from jobrunner.spec.plan_values import IfExists
@@ -43,10 +44,10 @@ def check_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ()) -> s
 
 
 def check_placement(output: str, inputs: Iterable[str]) -> None:
-    """Raise SpecError if a directory cannot be created at this path, or overlaps the inputs or another output."""
+    """Raise SpecError if a directory cannot be created at this path, or overlaps the inputs or other data."""
     _check_inputs(output, inputs)
     _check_parent(output)
-    _check_above(output)
+    refuse_nested(output)
 
 
 def _inspect(path: str) -> OutputState:
@@ -94,15 +95,6 @@ def _check_parent(output: str) -> None:
         raise SpecError(f"output: {above} is a file; {output} cannot be created under it")
     if not os.access(above, os.W_OK | os.X_OK):
         raise SpecError(f"output: no permission to write in {above}")
-
-
-def _check_above(output: str) -> None:
-    """Reject an output nested in another output, since replacing the outer one would delete it."""
-    above = os.path.dirname(output)
-    while above != os.path.dirname(above):
-        if os.path.lexists(os.path.join(above, SUCCESS)) and (job := _inspect(above).job) is not None:
-            raise SpecError(f"output: {output} is inside {above}, the output of {job}; choose a directory outside it")
-        above = os.path.dirname(above)
 
 
 def _check_inputs(output: str, inputs: Iterable[str]) -> None:

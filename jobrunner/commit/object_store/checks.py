@@ -20,6 +20,7 @@ from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import staging_paths_at
 from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
 from jobrunner.commit.manifest import listed_directories, listed_names
+from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import describe_lock_holder, find_lock_holder
 from jobrunner.commit.object_store.staging import inspect_store_output
@@ -47,6 +48,7 @@ def check_store_output(
         store, path = open_store(output)
         found = probe(store, f"{path}/{ROOT}/probe-{uuid.uuid4().hex}")
         _check_existing(StorePaths(output, path, _NO_JOB), store, if_exists, can_swap=found.swap)
+        refuse_nested(output)
     if as_manifest:
         found = msgspec.structs.replace(found, kind="manifest")
     return OutputTarget(output, found.kind, found.create, found.swap, found.withdraw, caveats(found))
@@ -81,6 +83,7 @@ def check_tree_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ())
             return None
         refuses = result is RenameResult.OCCUPIED
         _check_tree(tree, path, shown_url(output), if_exists, refuses=refuses)
+        refuse_nested(output)
     return OutputTarget(output, "rename", can_swap=refuses, not_promised=[] if refuses else [_NO_REPLACE])
 
 

@@ -12,6 +12,7 @@ from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import FileSink
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of
+from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import open_directory
 from jobrunner.commit.table.protocol import TableJob, check_creatable
@@ -250,6 +251,8 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
         found = probe_location(location, request.inputs)
         if address.kind == "delta" and not found.create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
+        if is_new:
+            refuse_nested(location)
         names = [path.partition("/")[0] for path in open_directory(location).files("")] if is_new else []
     foreign = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
     if foreign and address.kind == "delta":  # A vacuum would delete them.

@@ -33,8 +33,9 @@ ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table th
 
 _EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
-_TRANSFORM = re.compile(r"(?P<name>year|month|day|hour)\(\s*(?P<column>.+?)\s*\)|"
+_TRANSFORM = re.compile(r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
                         r"(?P<sized>bucket|truncate)\(\s*(?P<size>[1-9]\d*)\s*,\s*(?P<source>.+?)\s*\)")  # fmt: skip
+_CALL = re.compile(r"\w+\(.*\)")
 _SECRET = re.compile(r"secret|passw|credential|token|key|auth|signature", re.IGNORECASE)
 
 
@@ -90,12 +91,14 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         if self.mode != "error" or self.partition_by or self.schema is not None:
             name = type(self).__name__
             raise SpecError(f"input_format: found {name} with mode, partition_by or schema, which are only for output")
-        for address in map(self.address, urls):
+        named = list(map(self.address, urls))
+        addresses = [one for at, one in enumerate(named) if one not in named[:at]]  # Like a file, it is read once.
+        for address in addresses:
             with table_errors("read", address):
                 snapshot = load_snapshot(address, self.pinned)
                 scan = snapshot.scan().select(self.columns)
             yield from plan_splits(
-                scan, f"version {snapshot.version}", context.split_bytes, -(-context.tasks // len(urls))
+                scan, f"version {snapshot.version}", context.split_bytes, -(-context.tasks // len(addresses))
             )
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
@@ -189,6 +192,10 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         LakehouseFormat.__post_init__(self)
         force_setattr(self, "catalog", _checked_catalog(self.catalog))
+        for text in self.partition_by:
+            if _CALL.fullmatch(text) and not _TRANSFORM.fullmatch(text):
+                allowed = "a column c, year(c), month(c), day(c), hour(c), bucket(N, c) or truncate(N, c)"
+                raise SpecError(f"Iceberg: found partition_by {text!r}, allowed: {allowed}")
 
     @property
     def pinned(self) -> int | None:

@@ -142,6 +142,10 @@ class IcebergCatalog(Table):
             return canonical_url(url_of(staged.table_metadata.location))
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
+        if "." in namespace:  # pyiceberg would create the namespace, but not a table in it.
+            raise SpecError(
+                f"Iceberg: found the table {self.address.name!r}, allowed in a SQL catalog: namespace.table"
+            )
         return canonical_url(f"{url_of(self.address.catalog['warehouse']).rstrip('/')}/{namespace}/{name}")
 
     def check_new(self, layout: Layout) -> None:

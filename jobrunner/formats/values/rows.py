@@ -484,11 +484,11 @@ def _conform_scalars(column: Any, target: Any, path: str) -> Any:
         return cast_bytes(column, target)
     if wanted == "float":
         exact = column.cast(pa.float64())
-        if found == "decimal" and not exact.cast(column.type).equals(column):
-            raise _misfit(path, f"a value has more digits than a {target}")
         result = exact.cast(target)
         if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
             raise _misfit(path, f"a value is too large for a {target}")
+        if found != "float" and not result.cast(pa.float64()).cast(column.type).equals(column):
+            raise _misfit(path, f"a value has more digits than a {target}")
         return result
     if (found, wanted) == ("int", "decimal"):  # Arrow would require room for the largest integer of the type.
         column = column.cast(pa.decimal128(38, 0))

@@ -443,6 +443,7 @@ FROM_JSON: dict[str, Callable[[Any], Any]] = {
 }  # fmt: skip
 _FROM_TEXT: dict[str, Callable[[str], Any]] = {
     **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": _number, JSON: json.loads,
+    "decimal": lambda text: Decimal(text.strip('"')),  # NaN and infinity are written as JSON strings.
 }  # fmt: skip
 
 

@@ -249,6 +249,19 @@ def test_json_lines_keep_text_and_time_zones_in_arrow(tmp_path: Path) -> None:
     assert table.to_pylist() == [row, dict.fromkeys(row) | {"k": "b"}]
 
 
+def test_json_lines_keep_nested_text_and_large_integers_in_arrow(tmp_path: Path) -> None:
+    text = "2026-01-01T10:00:00+02:00"
+    rows = [
+        {"hash": number, "texts": [text], "inner": {"text": text, "at": VALUES["zoned"]}} for number in (-1, 2**64 - 1)
+    ]
+    assert write(tmp_path, [rows[:1], rows[1:]], "jsonl").arrow().to_table().to_pylist() == rows
+
+
+def test_infinite_decimals_in_csv_are_read_back(tmp_path: Path) -> None:
+    rows = [{"a": Decimal("-Infinity")}, {"a": Decimal("1.5")}]
+    assert list(write(tmp_path, [rows], "csv")) == rows
+
+
 def test_missing_values_of_pandas_are_null() -> None:
     pd = pytest.importorskip("pandas")
     rows = [{"at": pd.NaT, "n": pd.NA}, {"at": pd.Timestamp("2026-01-01"), "n": 1}]
@@ -278,7 +291,7 @@ def test_declared_schema_is_the_schema_of_every_part(tmp_path: Path) -> None:
     [{"id": None}, {"id": "1"}, {"id": 1.5}, {"id": 1 << 31}, {"id": True}, {"other": 1}, {"price": Decimal("0.001")},
      {"price": 0.5}, {"score": 1e300}, {"vector": [1]}, {"at": date(2026, 1, 1)}, {"kind": 1},
      {"at": datetime(2026, 1, 1, tzinfo=UTC)}, {"at": datetime(2026, 1, 1, microsecond=1)}, {"inner": {}},
-     {"inner": {"x": -1}}, {"tags": {"a": "b"}}],
+     {"inner": {"x": -1}}, {"tags": {"a": "b"}}, {"score": 2**24 + 1}, {"score": Decimal(2**24 + 1)}],
     ids=str,
 )  # fmt: skip
 def test_row_that_does_not_fit_the_schema_names_the_field(misfit: dict[str, Any]) -> None:
@@ -316,8 +329,17 @@ def test_ambiguous_partition_values_are_refused(format: Any, value: Any) -> None
         table_of([{"k": value, "v": 1}], format(partition_by=["k"]))
 
 
+@pytest.mark.parametrize("format", [jr.Parquet, jr.Csv, jr.JsonLines])
+def test_field_that_a_partition_column_would_hide_is_refused(format: Any) -> None:
+    """DuckDB ignores case, and would return only the value in the directory's name."""
+    with pytest.raises(TaskError, match="'date' and 'Date' differ only in case"):
+        table_of([{"Date": "1 May 2026, 10:00", "date": "2026-05-01"}], format(partition_by="date"))
+    with pytest.raises(jr.SpecError, match="'date' and 'Date' differ only in case"):
+        jr.Parquet(schema=pa.schema({"Date": pa.string(), "date": pa.date32()}), partition_by="date")
+
+
 def test_invalid_partitioning_is_refused() -> None:
-    for names in (["_k"], ["a b"], ["k", "k"], [""], [1]):
+    for names in (["_k"], ["a b"], ["k", "k"], ["k", "K"], [""], [1]):
         with pytest.raises(jr.SpecError, match="partition_by"):
             jr.Csv(partition_by=names)  # type: ignore[arg-type]
     with pytest.raises(jr.SpecError, match="partition_by 'score' of type float"):
