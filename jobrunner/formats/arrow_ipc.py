@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, Literal, cast
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
-from jobrunner.formats.encoding import HEAD_BYTES, require_magic
+from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import (
@@ -38,7 +38,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".arrow"
-    head_bytes = HEAD_BYTES
+    seam = b"\0ARROW1ARROW1\0\0"
     description = "Arrow IPC files and streams"
 
     def validate(self, file: InputFile, head: bytes) -> None:

@@ -24,7 +24,7 @@ from jobrunner.extras import Extra
 from jobrunner.formats.avro_writer import AvroTableWriter, avro_schema
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.columnar import ColumnFormat
-from jobrunner.formats.encoding import HEAD_BYTES, require_magic
+from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import compression, pa, value_types
 from jobrunner.formats.markers import find_marker
@@ -60,7 +60,6 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".avro"
-    head_bytes = HEAD_BYTES
     description = "Avro files"
     preload = ("fastavro",)
     required_extra = _EXTRA

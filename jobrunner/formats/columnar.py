@@ -6,10 +6,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, ClassVar
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.inputs import ByteRange, NoRows, ReadContext, RecordReader, SeekingFormat, rows_of
+from jobrunner.formats.encoding import HEAD_BYTES
+from jobrunner.formats.inputs import ByteRange, NoRows, ReadContext, RecordReader, SeekingFormat, refuse_files, rows_of
 from jobrunner.formats.lazy import arrow, np, pa
+from jobrunner.formats.markers import find_marker
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.blobs import is_blob_name
+from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.partition_columns import file_column_types, file_columns
 from jobrunner.storage.urls import shown_url
 
@@ -22,6 +26,8 @@ class ColumnFormat(SeekingFormat):
 
     __slots__ = ()
     has_large_blocks: ClassVar[bool] = True
+    head_bytes: ClassVar[int] = HEAD_BYTES
+    seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
     columns: tuple[str, ...]
     nanoseconds: str
 
@@ -39,7 +45,18 @@ class ColumnFormat(SeekingFormat):
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         if getattr(self, "schema", None) is not None:
             raise SpecError(f"input_format: found {type(self).__name__}(schema=...), which is only for output")
-        return super().check_files(files, context)
+        whole = super().check_files(files, context)
+        joined = [
+            f"{file.url} holds several files" for file in files if is_blob_name(file.url) and self._has_seam(file)
+        ]
+        refuse_files(joined, "one file in a pipe, because only the last footer would be read; pass the files by name")
+        return whole
+
+    def _has_seam(self, file: InputFile) -> bool:
+        """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
+        with open_input(file.url) as stream:
+            end = file.bytes - len(self.seam) - 1 if self.seam else 0
+            return find_marker(stream, self.seam, start=0, end=end) is not None
 
     def select(self, file: InputFile, names: Sequence[str]) -> list[str] | None:
         """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column."""

@@ -22,7 +22,7 @@ from jobrunner.errors import SpecError
 from jobrunner.extras import Extra
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.columnar import ColumnarReader, ColumnFormat, stored_numbers, with_numbers
-from jobrunner.formats.encoding import HEAD_BYTES, require_magic
+from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import arrow, np, pa, pc
 from jobrunner.formats.orc_footer import Kind, OrcFooter, OrcType
@@ -47,7 +47,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
     uncertain_times: Literal["fail", "read"] = "fail"
 
-    head_bytes = HEAD_BYTES
+    seam = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
     required_extra = Extra("orc", ("pyorc",))

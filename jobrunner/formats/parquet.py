@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal
 
 from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
+from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import pa, pq
 from jobrunner.formats.outputs import (
@@ -22,6 +23,7 @@ from jobrunner.formats.outputs import (
 )
 from jobrunner.formats.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.formats.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
+from jobrunner.spec.plan_values import InputFile
 
 
 class Parquet(TableFormat, ColumnFormat, frozen=True):
@@ -40,7 +42,12 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".parquet"
+    seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
+    description = "Parquet files"
     preload = ("pyarrow.parquet",)
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return ParquetReader(stream, byte_range, self)

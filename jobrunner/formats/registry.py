@@ -14,7 +14,7 @@ import pickle
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, get_origin
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -134,6 +134,8 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         is_list = get_origin(types.get(name)) in (tuple, Sequence)
         if not equals or name not in types or (name in options and not is_list):
             raise SpecError(f"{key}: found the option {item!r}, allowed: NAME=VALUE for {', '.join(types) or 'none'}")
+        if get_origin(types[name]) is Literal and value not in (choices := list(map(str, get_args(types[name])))):
+            raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
         options[name] = [*options.get(name, ()), *re.split(r",(?![^(]*\))", value)] if is_list else value
     try:
         return msgspec.convert(options, format, strict=False)

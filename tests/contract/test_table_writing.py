@@ -443,7 +443,11 @@ def test_names_take_options() -> None:
     assert output_format("iceberg:partition_by=day(t),bucket(4, id)") == jr.Iceberg(
         partition_by=["day(t)", "bucket(4, id)"]
     )
-    for text, words in (("delta:mood=append", "mood=append"), ("delta:mode=add", "add"), ("delta:version=1", "input")):
+    for text, words in (
+        ("delta:mood=append", "mood=append"),
+        ("delta:mode=add", "error, app"),
+        ("delta:version=1", "input"),
+    ):
         with pytest.raises(SpecError, match=words):
             output_format(text)
 

@@ -1,0 +1,52 @@
+"""The checks that Parquet, ORC and Arrow input share, which run before a job starts."""
+
+import io
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.feather
+import pyarrow.orc
+import pyarrow.parquet
+import pytest
+
+import jobrunner as jr
+from jobrunner.api.submission import make_request, prepare
+from jobrunner.spec.settings import Settings
+
+WRITERS = {
+    "parquet": pyarrow.parquet.write_table,
+    "orc": pyarrow.orc.write_table,
+    "arrow": pyarrow.feather.write_feather,
+}
+
+pytestmark = pytest.mark.parametrize("format", WRITERS)
+
+
+def encoded(format: str, text: str) -> bytes:
+    sink = pa.BufferOutputStream()
+    WRITERS[format](pa.table({"text": [text]}), sink, compression="none" if format == "parquet" else "uncompressed")
+    return bytes(sink.getvalue())
+
+
+def submit(format: str, url: Any, output: Path) -> None:
+    job = jr.Job(map=lambda row: [row], input_format=format, output_format="jsonl")
+    prepare(job, make_request(job, input=url, output=output), Settings(), slots=lambda: 1)
+
+
+def test_pipe_with_several_files_is_refused(format: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The libraries would read the rows of one file, and report no error."""
+    first = encoded(format, "PAR1PAR1 ORC ORC ARROW1ARROW1")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(first)))
+    submit(format, "-", tmp_path / "out")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(first + encoded(format, "b"))))
+    with pytest.raises(jr.SpecError, match="<stdin> holds several files"):
+        submit(format, "-", tmp_path / "out")
+
+
+def test_file_of_another_format_is_refused(format: str, tmp_path: Path) -> None:
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/data").write_bytes(encoded(format, "a"))
+    (tmp_path / "in/README").write_text("The data of last week.\n")
+    with pytest.raises(jr.SpecError, match=r"in/README is not an? \w+ file"):
+        submit(format, tmp_path / "in", tmp_path / "out")
