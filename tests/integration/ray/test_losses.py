@@ -10,7 +10,7 @@ import signal
 
 import pytest
 
-from jobrunner.cluster.directory import CLUSTER_FILE, SEEDS_FILE, ClusterDir, write_private
+from jobrunner.cluster.directory import ClusterDir
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import Nodes, RayCluster, ask_ray, gone
 
@@ -24,6 +24,7 @@ def running(nodes: Nodes, tmp_path_factory: pytest.TempPathFactory) -> RayCluste
     cluster = RayCluster(home, nodes.address, masters=3, workers=2, settings=settings)
     found = cluster.up()
     assert "warning" not in found.stderr
+    shutil.copytree(cluster.directory, home / "first")
     return cluster  # No teardown: the last test kills Ray's head, and the daemons exit with their nodes.
 
 
@@ -112,21 +113,26 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
     cluster.submit().check()
 
 
-def test_restarted_worker_finds_masters_that_its_node_has_never_seen(cluster: RayCluster) -> None:
-    """On spot machines, a node may outlive all the masters in its copy of cluster.json."""
-    worker = cluster.actor("worker-0")
-    [home] = (cluster.home / "nodes" / worker["node"]).iterdir()
-    original = (home / CLUSTER_FILE).read_bytes()
-    stale = ClusterDir.read(home)
-    for master in stale.file.masters:
-        master.address = f"{master.bound[0]}:1"
-    stale.write()
-    (home / SEEDS_FILE).unlink(missing_ok=True)
-    try:
-        os.kill(worker["pid"], signal.SIGKILL)
-        wait_until(lambda: len(set(cluster.live_workers()) - {worker["pid"]}) == 2, timeout_s=120, what="the worker")
-    finally:
-        write_private(home / CLUSTER_FILE, original)
+def test_worker_finds_masters_that_its_node_has_never_seen(cluster: RayCluster, nodes: Nodes) -> None:
+    """On spot machines, a node may outlive all the masters in its copy of cluster.json. Here, that node is the head."""
+    first = ClusterDir.read(cluster.home / "first")
+    assert not {one.member for one in first.file.masters} & set(cluster.members().values())
+    start = f"""
+from pathlib import Path
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from jobrunner.cluster.directory import ClusterDir
+from jobrunner.cluster.ray.daemon import files_to_send
+from jobrunner.cluster.ray.placement import daemon_actor
+first = ClusterDir.read(Path({str(first.path)!r}))
+on_head = NodeAffinitySchedulingStrategy({nodes.ray.head_node.node_id!r}, soft=False)
+actor = daemon_actor(first, "worker", 2, num_cpus=0, scheduling_strategy=on_head)
+ray.get(actor.start.remote(files_to_send(first)))
+"""
+    ask_ray(nodes.address, start)
+    wait_until(lambda: len(cluster.live_workers()) == 3, timeout_s=120, what="the worker on the head")
+    name = cluster.actor("worker-2")["name"]
+    ask_ray(nodes.address, f"ray.kill(ray.get_actor({name!r}, namespace={cluster.home.name!r}))")
+    wait_until(lambda: len(cluster.live_workers()) == 2, timeout_s=120, what="its session to end")
 
 
 def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: Nodes) -> None:
