@@ -32,13 +32,15 @@ from jobrunner.storage.blobs import Spools
 from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_exactly, stat_input
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
 from jobrunner.storage.partition_columns import partition_types
-from jobrunner.storage.urls import is_http, is_local, shown_url
+from jobrunner.storage.urls import compression_of, is_http, is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
-_RATIO_MAX = 16  # A compressed file is assumed to be small if it fits in a split at this compression ratio.
+# A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
+# it is compressed, since repetitive text such as a log shrinks a lot.
+_RATIO_MAX, _NAMED_RATIO_MAX = 16, 4_096
 
 
 def check_files(files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
@@ -66,7 +68,8 @@ def split_compressed(
     total, result = sum(max(0, file.bytes) for file in files), list(files)
     allowed = [isinstance(one, LineFormat) and is_built_in(one) and one.allows_splits for one in formats]
     for number, file in enumerate(files):
-        if not allowed[file.source] or file.bytes * _RATIO_MAX < split_bytes:
+        ratio_max = _NAMED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
+        if not allowed[file.source] or file.bytes * ratio_max < split_bytes:
             continue
         share = int(slots() * file.bytes / total + 0.25)
         if share < 2 or is_file_server(file.url) or not has_ranges(file.url):

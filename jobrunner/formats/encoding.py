@@ -173,7 +173,7 @@ def check_encoding(word: str, encoding: str) -> None:
 
 _SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
 _SAMPLE_STEP_BYTES = 1 << 12
-_SAMPLE_STEP_TEXT_BYTES = 1 << 24  # Bounds the memory for very repetitive text.
+_SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.
 
 
 def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:

@@ -101,6 +101,11 @@ def test_estimate_covers_all_members(codec: str) -> None:
     assert estimate_text_bytes(io.BytesIO(data[:3] + TEXT), len(data), codec) == 0
 
 
+def test_estimate_counts_a_whole_bzip2_block_of_repeated_bytes() -> None:
+    data = bz2.compress(b"x" * 20_000_000)
+    assert estimate_text_bytes(io.BytesIO(data), len(data), "bz2") == 20_000_000
+
+
 def test_gzip_trailer_corrects_misleading_start_unless_it_covers_one_of_several_members() -> None:
     text = TEXT * 25 + b"\n" * 9_000_000
     data = gzip.compress(text, 1)
@@ -123,6 +128,13 @@ def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
     assert ranges(packed, split_bytes=len(TEXT) // 3) == [3]
     assert ranges(packed, split_bytes=len(TEXT)) == ranges(packed, slots=1) == ranges(plain) == [0]
     assert [ranges(packed, format=format) for format in (None, Csv(multiline=True), Parquet())] == [[0]] * 3
+
+
+def test_highly_compressed_file_is_split(tmp_path: Path) -> None:
+    path = tmp_path / "log.gz"
+    path.write_bytes(gzip.compress(b"GET /health 200\n" * 250_000))
+    file = InputFile(str(path), path.stat().st_size, -1)
+    assert file.bytes < 10_000 and split_compressed([file], [Text()], 1_000_000, lambda: 4)[0].ranges == 4
 
 
 def test_each_range_gets_own_task_regardless_of_size() -> None:
