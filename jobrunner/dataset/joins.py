@@ -141,23 +141,27 @@ class _KeyTypes:
 
     def __init__(self, on_kinds: Callable[[set[Kind]], None]) -> None:
         self._on_kinds = on_kinds
-        self._are_null: dict[Any, bool] = {}
+        self._are_null: dict[Any, bool | None] = {}  # By the key's types. None: it depends on the value.
 
     def is_null(self, key: Any) -> bool:
-        """Return whether the key is None, or a tuple that contains None."""
+        """Return whether the key is None, or a tuple that contains None. numpy's NaT counts as None."""
         types = tuple(map(type, key)) if isinstance(key, tuple) else type(key)
         if types not in self._are_null:
             elements = list(enumerate(types)) if isinstance(types, tuple) else [(-1, types)]
-            self._are_null[types] = any(kind is NoneType for _, kind in elements)
-            self._on_kinds({(at, name) for at, kind in elements if kind is not NoneType for name in _kinds_of(kind)})
-        return self._are_null[types]
+            may_be_nat = any(kind.__name__ == "datetime64" for _, kind in elements)
+            self._are_null[types] = any(kind is NoneType for _, kind in elements) or (None if may_be_nat else False)
+            self._on_kinds({(at, _kind_of(kind)) for at, kind in elements if kind is not NoneType})
+        if (is_null := self._are_null[types]) is not None:
+            return is_null
+        plain = _lookup_key(key)
+        return None in plain if isinstance(plain, tuple) else plain is None
 
 
-def _kinds_of(kind: type) -> list[str]:
-    """Return the names of the values that a value of this type can equal."""
+def _kind_of(kind: type) -> str:
+    """Return the name of the values that a value of this type can equal."""
     if kind.__name__ == "datetime64":
-        return [_KINDS[date], _KINDS[datetime]]
-    return [next((name for base, name in _KINDS.items() if issubclass(kind, base)), _OTHER)]
+        return _KINDS[datetime]
+    return next((name for base, name in _KINDS.items() if issubclass(kind, base)), _OTHER)
 
 
 def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[tuple[str, bool]]:

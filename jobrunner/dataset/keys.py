@@ -181,6 +181,8 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
     """
     from jobrunner.functions.keys import encode_key
 
+    null = encode_key(None) + b"\x00"
+
     def encode(key: Any, is_descending: bool = descending is True) -> bytes:
         if key is None:
             return _LAST
@@ -188,6 +190,8 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
             body = b"".join([encode(element, is_descending) for element in key])
             return b"\xf4%b\xff" % body if is_descending else b"\x0b%b\x00" % body
         data = encode_key(key, True) + b"\x00"
+        if data == null:  # numpy's NaT.
+            return _LAST
         return data.translate(_FLIP) if is_descending else data
 
     return encode if isinstance(descending, bool) else lambda key: b"".join(map(encode, key, descending))
@@ -215,8 +219,10 @@ def frozen(value: Any) -> Any:
         return (kind, *[part for name in names for part in (frozen(name), frozen(row[name]))])
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
         return f"enum {type(value).__qualname__}", frozen(value.value)
-    if isinstance(value, timedelta | UUID | PurePath) or (isinstance(value, time) and value.tzinfo is None):
-        return type(value).__name__, str(value)
+    if isinstance(value, timedelta):  # That of pandas prints differently, and has nanoseconds.
+        return "timedelta", value.days, value.seconds, value.microseconds, getattr(value, "nanoseconds", 0)
+    if isinstance(value, UUID | PurePath) or (isinstance(value, time) and value.tzinfo is None):
+        return "path" if isinstance(value, PurePath) else type(value).__name__, str(value)
     return ("array", frozen(value.tolist())) if getattr(value, "ndim", 0) else value
 
 

@@ -120,6 +120,7 @@ def _fixed(cells: Any) -> pa.Array:
         return pa.array([b""] * rows, pa.binary())
     if not cells.flags.c_contiguous:
         cells = arrow.copy_cells(cells, np.empty(cells.shape, np.uint8))
+        cells.flags.writeable = False  # The shuffle then need not copy them.
     return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(cells)])
 
 

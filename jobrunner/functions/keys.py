@@ -23,13 +23,13 @@ import math
 import struct
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from datetime import UTC, date, datetime, timedelta, timezone
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
 from itertools import chain, repeat
-from operator import attrgetter, floordiv, ne, sub
+from operator import attrgetter, floordiv, is_, ne, sub
 from types import NoneType
 from typing import Any
 
@@ -44,7 +44,7 @@ DECODABLE = frozenset({NoneType, int, str, bytes})
 
 _NONE, _NUMBER, _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = (bytes([tag]) for tag in (1, 3, 6, 7, 8, 9, 10, 11))
 _INT64 = _NUMBER + b"\x80"
-_MINUS_INFINITY, _INFINITY, _NAN = _NUMBER + b"\x7e", _NUMBER + b"\x82", _NUMBER + b"\x83"
+_MINUS_INFINITY, _INFINITY, NAN = _NUMBER + b"\x7e", _NUMBER + b"\x82", _NUMBER + b"\x83"
 _MORE = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
 _LONG_TERM = b"\xfe"  # Smaller terms of a continued fraction take one byte.
 
@@ -93,11 +93,15 @@ def _base_type(kind: Any) -> Any:
 
 def _convert_foreign(key: Any) -> Any:
     """Convert a numpy scalar or a pandas.Timestamp to the equal built-in value. Raises UnsupportedKey."""
+    if isinstance(key, np.void):
+        raise _unsupported(key, ", which is a mutable view of its array; convert it with .item()")
     if isinstance(key, np.generic):
         try:
-            return from_numpy(key)
+            plain = from_numpy(key)
         except NoPythonValue as error:
             raise _unsupported(key, f": {error}") from error
+        # In a dict, a datetime64 is one key whatever its unit, and never the same key as a date.
+        return datetime.combine(plain, _EPOCH.time()) if type(plain) is date else plain
     if isinstance(key, datetime) and hasattr(key, "nanosecond"):
         if key.nanosecond == 0:
             return key.to_pydatetime()  # type: ignore[attr-defined]
@@ -118,9 +122,9 @@ def _encode_int(key: int, nested: bool = False) -> bytes:
 def _encode_number(key: float | Decimal | Fraction, nested: bool) -> bytes:
     """Encode a number as its floor, followed by its fractional part if there is one."""
     try:
-        numerator, denominator = key.as_integer_ratio()
+        numerator, denominator = map(int, key.as_integer_ratio())  # A Fraction may consist of numpy ints.
     except ValueError:
-        return _NAN
+        return NAN
     except OverflowError:
         return _INFINITY if key > 0 else _MINUS_INFINITY
     floor, rest = divmod(numerator, denominator)
@@ -237,7 +241,7 @@ def normalize_key(key: Any) -> Any:
     if base not in (float, Decimal, Fraction):
         return decode_key(encode_key(key))
     try:
-        exact = Fraction(key)
+        exact = Fraction(*map(int, key.as_integer_ratio()))
     except (ValueError, OverflowError):
         return math.nan if key != key else float(key)
     if exact.denominator == 1:
@@ -258,22 +262,69 @@ def _in_utc(key: datetime) -> datetime:
 def has_native_order(keys: Sequence[Any]) -> bool:
     """Return True if Python's `<` either sorts these keys as their encodings sort, or raises TypeError.
 
-    This does not hold for NaNs, or for types that are not keys, such as sets.
+    This does not hold for NaNs, for types that are not keys, such as sets, or at clock changes if zones are mixed.
     """
-    while keys:
-        kinds = set(map(type, keys))
+    zones, times = Zones(), list[datetime]()
+    for items, kinds in levels(keys):
         bases = set(map(_base_type, kinds))
-        if None in bases or any(kind.__lt__ is not _base_type(kind).__lt__ for kind in kinds):  # type: ignore[operator]
+        if None in bases or any(kind.__lt__ is not _base_type(kind).__lt__ for kind in kinds):
             return False
         try:
-            if (float in bases or Decimal in bases) and any(map(ne, keys, keys)):
+            if (float in bases or Decimal in bases) and any(map(ne, items, items)):
                 return False
         except ArithmeticError:  # A signalling NaN.
             return False
-        if tuple not in bases:
-            break
-        keys = list(chain.from_iterable(keys if len(bases) == 1 else (key for key in keys if isinstance(key, tuple))))
-    return True
+        times += _instances(datetime, items, kinds)
+    zones.add_times(times)
+    return not (zones.are_mixed and any(map(_depends_on_fold, times)))
+
+
+def levels(keys: Sequence[Any]) -> Iterator[tuple[Sequence[Any], set[Any]]]:
+    """Yield the keys and the set of their types, then the same for the elements of their tuples, and so on."""
+    while keys:
+        kinds = set(map(type, keys))
+        yield keys, kinds
+        keys = list(chain.from_iterable(_instances(tuple, keys, kinds)))
+
+
+def _instances(base: type, items: Sequence[Any], kinds: set[Any]) -> Sequence[Any]:
+    """Return the items that are instances of `base`. `kinds` has the types of all items."""
+    matches = sum(issubclass(kind, base) for kind in kinds)
+    return items if matches == len(kinds) else list(filter(base.__instancecheck__, items)) if matches else ()
+
+
+class Zones:
+    """The time zones of some keys.
+
+    Python compares the times of one zone by their clock, and those of different zones by instant. Where a clock is
+    set back or forward, the two orders contradict each other. Values that mix zones are therefore sorted `by_instant`.
+    """
+
+    def __init__(self) -> None:
+        self.are_mixed = False
+        self._first: tzinfo | None = None
+
+    def add_keys(self, keys: Sequence[Any]) -> None:
+        """Add the zones of the datetimes in `keys`, also inside tuples."""
+        for items, kinds in levels(keys):
+            self.add_times(_instances(datetime, items, kinds))
+
+    def add_times(self, times: Sequence[datetime]) -> None:
+        """Add the zones of datetimes. As for Python's comparisons, only the same object is the same zone."""
+        zones = list(map(attrgetter("tzinfo"), times))
+        if zones and all(map(is_, zones, repeat(zones[0]))):
+            del zones[1:]
+        for zone in zones:
+            clock = UTC if type(zone) is timezone else zone  # The clocks of fixed offsets never change.
+            self._first = self._first or clock
+            self.are_mixed |= clock is not None and clock is not self._first
+
+
+def by_instant(key: Any) -> Any:
+    """Return the key with a fixed offset in place of each zone, which honors `fold`."""
+    if isinstance(key, datetime) and (offset := key.utcoffset()) is not None:
+        return key.replace(tzinfo=timezone(offset))
+    return tuple(map(by_instant, key)) if isinstance(key, tuple) else key
 
 
 def are_decodable(keys: Sequence[Any], encoded: Any) -> bool:

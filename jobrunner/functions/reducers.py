@@ -16,10 +16,11 @@ Clients import this module early, so it must not import pyarrow or numpy. Pickle
 moved.
 """
 
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from decimal import Context, Decimal, Inexact, InvalidOperation
-from functools import reduce
+from functools import lru_cache, reduce
 from itertools import chain
 from numbers import Integral, Number
 from operator import ne
@@ -31,6 +32,7 @@ from jobrunner.errors import SpecError, TaskError
 
 _NAN = float("nan")
 _WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
+_NAT_TYPES = ("datetime64", "NaTType")  # Of numpy and pandas. Their "not a time" compares like a NaN.
 _DEPTH_MAX = 16  # Values may be cyclic.
 _DIGITS = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
 _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
@@ -176,31 +178,65 @@ class Count(BuiltinReducer, frozen=True):
         return len(values)
 
 
-def _holds_nan(values: list[Any]) -> bool:
-    """Return True if any value is a NaN, or has one among the items or dataclass fields that `<` compares."""
+def holds_nan(values: list[Any], seen: set[type] | None = None) -> bool:
+    """Return True if any value is a NaN or NaT, or has one among the items or fields that `<` compares.
+
+    The types that were searched are added to `seen`.
+    """
     for depth in range(_DEPTH_MAX):
         kinds: set[Any] = set(map(type, values)) - _WITHOUT_NAN
         if not kinds:
             break
+        if seen is not None:
+            seen |= kinds
         if depth > 1:  # Objects that refer to each other would multiply at every level.
             values = list(dict(zip(map(id, values), values, strict=True)).values())
         items: list[Any] = []
         for kind in kinds:
             some = [value for value in values if type(value) is kind]
-            if issubclass(kind, tuple | list):
+            if issubclass(kind, tuple | list | deque):
                 items += chain.from_iterable(some)
-            elif is_dataclass(kind):
-                names = [field.name for field in fields(kind) if field.compare]
+            elif names := _compared_fields(kind):
                 items += [getattr(value, name, None) for value in some for name in names]
-            elif issubclass(kind, Number) and any(map(ne, some, some)):
+            elif (issubclass(kind, Number) or kind.__name__ in _NAT_TYPES) and any(map(ne, some, some)):
                 return True
         values = items
     return False
 
 
-def _without_nans(values: list[Any]) -> list[Any]:
-    """Return the values that contain no NaN. Comparisons with a NaN would make the result order-dependent."""
-    return [value for value in values if not _holds_nan([value])] if _holds_nan(values) else values
+@lru_cache(maxsize=256)
+def _compared_fields(kind: Any) -> list[str]:
+    """Return the names of the fields by which a dataclass, an attrs class or a msgspec.Struct is compared."""
+    if is_dataclass(kind):
+        return [field.name for field in fields(kind) if field.compare]
+    attributes = getattr(kind, "__attrs_attrs__", ())
+    return [field.name for field in attributes if field.order] or list(getattr(kind, "__struct_fields__", ()))
+
+
+def _comparable(values: list[Any]) -> tuple[list[Any], Callable[[Any], Any] | None]:
+    """Return the values that contain no NaN, and a sort key for them if they need one.
+
+    Comparisons with a NaN would make the result depend on how the values are divided among tasks. So would those of
+    numpy, which rounds both numbers to one type.
+    """
+    kinds: set[type] = set()
+    if holds_nan(values, kinds):
+        values = [value for value in values if not holds_nan([value], kinds)]
+    return values, _exact if kinds and any(kind.__module__ == "numpy" for kind in kinds) else None
+
+
+def _exact(value: Any) -> Any:
+    """Replace numpy's ints and floats with Python's, also inside tuples."""
+    kind = type(value)
+    if kind.__module__ == "numpy":
+        return value.item() if issubclass(kind, Number) and value.dtype.kind in "iuf" else value
+    return tuple(map(_exact, value)) if kind.__lt__ is tuple.__lt__ else value
+
+
+def _extreme(choose: Callable[..., Any], values: list[Any]) -> Any:
+    """Apply `min` or `max`."""
+    others, key = _comparable(values)
+    return choose(others, key=key, default=values[0])
 
 
 class Min(FieldReducer, frozen=True):
@@ -210,7 +246,7 @@ class Min(FieldReducer, frozen=True):
     """
 
     def fold(self, partials: list[Any]) -> Any:
-        return partials[0] if len(partials) == 1 else min(_without_nans(partials), default=partials[0])
+        return partials[0] if len(partials) == 1 else _extreme(min, partials)
 
     def merge(self, left: Any, right: Any) -> Any:
         return self.fold([left, right])
@@ -223,7 +259,7 @@ class Max(FieldReducer, frozen=True):
     """
 
     def fold(self, partials: list[Any]) -> Any:
-        return partials[0] if len(partials) == 1 else max(_without_nans(partials), default=partials[0])
+        return partials[0] if len(partials) == 1 else _extreme(max, partials)
 
     def merge(self, left: Any, right: Any) -> Any:
         return self.fold([left, right])
@@ -296,7 +332,8 @@ class TopK(BuiltinReducer, frozen=True):
         return [value]
 
     def gather(self, values: list[Any]) -> list[Any]:
-        ordered = sorted(_without_nans(values), reverse=True)  # Stable even in reverse.
+        others, key = _comparable(values)
+        ordered = sorted(others, key=key, reverse=True)  # Stable even in reverse.
         return (ordered or values)[: self.count]
 
     def fold(self, partials: list[Any]) -> Any:

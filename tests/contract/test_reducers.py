@@ -1,8 +1,10 @@
 """Built-in reducers and sorted values, run through the writer, spills and merges and compared with plain Python."""
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from operator import itemgetter
@@ -10,7 +12,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import DEFAULT, patch
+from zoneinfo import ZoneInfo
 
+import msgspec
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -188,6 +193,32 @@ def test_values_containing_nan_are_skipped_unless_all_do() -> None:
     check_nans()
 
 
+class Rating(msgspec.Struct, order=True):
+    stars: float
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        list(np.array([1, 2, "NaT", 9], "M8[s]")),
+        [Rating(stars) for stars in (1, 2, math.nan, 9)],
+        [deque([number]) for number in (1, 2, math.nan, 9)],
+        [1, 2**53, np.float64(2**53), 2**53 + 1],  # numpy takes the last two for equal.
+        [(1, 0), (0.1, 0), (np.float32(2**24), 1), (2**24 + 1, 0)],
+    ],
+)
+def test_largest_value_is_independent_of_splits(values: list[Any]) -> None:
+    pairs = [("k", value) for value in values]
+    for cut in range(len(pairs)):
+        for reducer, expected in ((Max(), values[-1]), (TopK(1), values[-1:])):
+            assert repr(run([pairs[:cut], pairs[cut:]], 1, reducer, reducer)[0]) == repr([[("k", expected)]])
+
+
+def test_nat_of_pandas_is_skipped() -> None:
+    times = list(pytest.importorskip("pandas").to_datetime([None, 9, 1], unit="s"))
+    assert (Min().fold(times), Max().fold(times)) == (times[2], times[1])
+
+
 @dataclass
 class Node:
     links: list["Node"]
@@ -250,6 +281,18 @@ def check_sorted(maps: list[Pairs], reducers: int, combined: bool) -> None:
 def test_values_arrive_sorted_and_unmodified() -> None:
     """Equal values keep their input order, type and zone, in groups that are sorted in memory and externally."""
     check_sorted()
+
+
+@pytest.mark.parametrize("night", [datetime(2026, 3, 29, tzinfo=UTC), datetime(2026, 10, 25, tzinfo=UTC)])
+@pytest.mark.parametrize("count", [12, 1_200])
+def test_times_at_clock_change_sort_by_instant_if_zones_are_mixed(night: datetime, count: int) -> None:
+    """Python's own order has cycles there. The larger group is sorted externally, and meets its second zone late."""
+    instants = [night + timedelta(seconds=number * 1_777 % 7_200) for number in range(count)]
+    local = [(time.astimezone(ZoneInfo("Europe/Berlin")), "a") for time in instants]
+    mixed = local[: count // 2] + [(time, "a") for time in instants[count // 2 :]]
+    for values, expected in ((local, sorted(local)), (mixed, sorted(mixed, key=lambda value: value[0].timestamp()))):
+        pairs = [(key, value) for value in values for key in "kl"]
+        assert repr(run([pairs], 1, collect, sort_values=True)[0]) == repr([[("k", expected), ("l", expected)]])
 
 
 @settings(max_examples=30, deadline=None)

@@ -131,6 +131,18 @@ def test_fixed_width_rows_concatenate_with_any_others(shapes: list[tuple[Any, An
     assert join_rows(held).equals(concat_rows(encoded))
 
 
+def test_fixed_width_rows_are_captured_from_reused_memory() -> None:
+    memory = np.zeros(2, np.uint8)
+
+    def tables() -> Iterator[pa.Table]:
+        for letter in b"abc":
+            memory[:] = letter
+            column = pa.Array.from_buffers(pa.binary(2), 1, [None, pa.py_buffer(memory)])
+            yield pa.table({"key": column, "value": column})
+
+    assert run([tables()], 1, collect, tables=True)[0] == [[(key, [key]) for key in (b"aa", b"bb", b"cc")]]
+
+
 def sample(kind: Any, count: int, seed: int) -> Any:
     """Return `count` values of an Arrow type. Strings and bytes have a fixed length."""
     if pa.types.is_null(kind):

@@ -36,9 +36,10 @@ class RefilledList(TaskError):
     """A map or reduce function yielded the same list object, with new contents, as several pairs."""
 
 
-def check_lists(pairs: list[Any]) -> None:
-    """Raise RefilledList if the same list occurs as several pairs. Cheap in the common case of tuples."""
-    if pairs and type(pairs[-1]) is list and len(set(map(id, pairs))) < len(pairs):
+def check_lists(pairs: list[Any], kinds: set[type]) -> None:
+    """Raise RefilledList if the same list occurs as several pairs. `kinds` has the types of the pairs."""
+    lists = [id(pair) for pair in pairs if type(pair) is list] if list in kinds else []
+    if len(set(lists)) < len(lists):
         raise RefilledList(
             "the same list was yielded as several pairs, so earlier contents were lost: yield a tuple, or a new list"
         )

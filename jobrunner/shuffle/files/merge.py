@@ -8,7 +8,7 @@ Source: Knuth, The Art of Computer Programming, volume 3, section 5.4.1 (merging
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, repeat
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -17,13 +17,13 @@ import pyarrow as pa
 
 from jobrunner.arrow import numbers_of
 from jobrunner.files import make_directories
-from jobrunner.functions.keys import encode_ints
+from jobrunner.functions.keys import Zones, encode_ints
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.files.blocks import PartitionFile
 from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
-from jobrunner.shuffle.kernels.columns import ENCODED, concat_rows, encode_values, make_rows, rows_bytes, values_list
+from jobrunner.shuffle.kernels.columns import ENCODED, concat_rows, make_rows, rows_bytes, values_list
 from jobrunner.shuffle.kernels.fold import fold_sorted
-from jobrunner.shuffle.kernels.groups import sorted_values
+from jobrunner.shuffle.kernels.groups import sorted_values, value_ranks
 from jobrunner.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
@@ -197,17 +197,34 @@ def sort_group(limits: ShufflePlan, scratch: Path, key: Any, batches: Iterator[A
     if more is None:
         yield sorted_values(key, list(chain.from_iterable(values_list(rows.column("value")) for rows in held)))
         return
-    keyed = (_keyed_by_value(key, rows.column("value")) for rows in chain(held, [more], batches))
+    batches, zones = chain(held, [more], batches), Zones()
+    del held, more
+
+    def until_zones_are_mixed() -> Iterator[Any]:
+        for rows in batches:
+            yield _keyed_by_value(key, rows.column("value"), zones)
+            if zones.are_mixed:
+                return
+
     make_directories(scratch, levels=2)
     with TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
-        runs: list[Run] = []
-        while held := _take_bytes(keyed, limits.buffer_bytes // 4):
-            rows = concat_rows(held)
-            run = RowsRun(rows, sort_order(rows.column("key")), limits)
-            runs.append(_write_run(Path(directory, f"{len(runs)}.run"), [run], limits, None))
-        del rows, run
-        for rows in merge_all(runs, limits, Path(directory)):
+        merged = _sort_externally(until_zones_are_mixed(), limits, Path(directory, "first"))
+        if zones.are_mixed:  # The order has changed, so the values that were read already are sorted again.
+            keyed = (_keyed_by_value(key, rows.column("value"), zones) for rows in chain(merged, batches))
+            merged = _sort_externally(keyed, limits, Path(directory, "second"))
+        for rows in merged:
             yield values_list(rows.column("value"))
+
+
+def _sort_externally(batches: Iterator[Any], limits: ShufflePlan, directory: Path) -> Iterator[Any]:
+    """Write all batches to a new directory as sorted runs, and return their lazy merge."""
+    directory.mkdir()
+    runs: list[Run] = []
+    while held := _take_bytes(batches, limits.buffer_bytes // 4):
+        rows = concat_rows(held)
+        run = RowsRun(rows, sort_order(rows.column("key")), limits)
+        runs.append(_write_run(directory / f"{len(runs)}.run", [run], limits, None))
+    return merge_all(runs, limits, directory)
 
 
 def _take_bytes(batches: Iterator[Any], bytes_max: int) -> list[Any]:
@@ -221,10 +238,10 @@ def _take_bytes(batches: Iterator[Any], bytes_max: int) -> list[Any]:
     return taken
 
 
-def _keyed_by_value(key: Any, values: Any) -> Any:
-    """Return rows whose keys are the canonical encodings of their values."""
+def _keyed_by_value(key: Any, values: Any, zones: Zones) -> Any:
+    """Return rows whose keys are the canonical encodings of their values. Adds the values' zones to `zones`."""
     if values.type == ENCODED:
         return make_rows(values, values)
     if pa.types.is_int64(values.type):
         return make_rows(encode_ints(numbers_of(values)), values)
-    return make_rows(encode_values(repeat(key), values_list(values), why="sort_values"), values)
+    return make_rows(value_ranks(key, values_list(values), zones), values)

@@ -17,7 +17,7 @@ import numpy as np
 
 from jobrunner.arrow import number_column
 from jobrunner.errors import TaskError
-from jobrunner.functions.keys import has_native_order
+from jobrunner.functions.keys import Zones, by_instant, has_native_order
 from jobrunner.functions.user_function import UserFunction, items_of
 from jobrunner.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
 from jobrunner.shuffle.kernels.fold import group_starts
@@ -220,8 +220,13 @@ def sorted_values(key: Any, values: list[Any], is_native: bool = False) -> list[
             return sorted(values)
         except TypeError:  # Values of different kinds, such as None and numbers.
             pass
-    order = sort_order(encode_values(repeat(key), values, why="sort_values"))
-    return list(map(values.__getitem__, order.tolist()))
+    return list(map(values.__getitem__, sort_order(value_ranks(key, values, Zones())).tolist()))
+
+
+def value_ranks(key: Any, values: list[Any], zones: Zones) -> Any:
+    """Return a binary column in the order of a key's values, after adding their zones to `zones`. Raises BadValue."""
+    zones.add_keys(values)
+    return encode_values(repeat(key), list(map(by_instant, values)) if zones.are_mixed else values, why="sort_values")
 
 
 def with_first_keys(batches: Iterable[Any]) -> Iterator[Any]:

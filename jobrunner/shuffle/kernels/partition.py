@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from jobrunner.arrow import number_column, numbers_of
 from jobrunner.errors import TaskError
-from jobrunner.functions.keys import normalize_key, without_tags
+from jobrunner.functions.keys import encode_key, normalize_key, without_tags
 from jobrunner.functions.user_function import BadResult, prepare_function, reducer_number
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
@@ -278,5 +278,8 @@ def _sample_rows(rows: int, size: int) -> Any:
 
 
 def _shown(key: Any) -> str:
-    text = repr(key)
+    try:
+        text = repr(key)
+    except ValueError:  # Python refuses to print an int with thousands of digits.
+        text = f"<{type(key).__name__} #{zlib.crc32(encode_key(key)):08x}>"
     return text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}... #{zlib.crc32(text.encode()):08x}"

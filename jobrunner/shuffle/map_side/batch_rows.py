@@ -44,7 +44,11 @@ def bare_rows(keys: Any, values: Any) -> BareRows | None:
     if not key_tag or not value_tag:
         return None
     key_cells, value_cells = cells_of(raw_keys), cells_of(raw_values)
-    return None if key_cells is None or value_cells is None else BareRows((key_tag, value_tag), key_cells, value_cells)
+    if key_cells is None or value_cells is None:
+        return None
+    # User code may own writable memory and reuse it.
+    key_cells, value_cells = (cells.copy() if cells.flags.writeable else cells for cells in (key_cells, value_cells))
+    return BareRows((key_tag, value_tag), key_cells, value_cells)
 
 
 def join_rows(held: Sequence[Any]) -> Any:

@@ -11,6 +11,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from datetime import date, datetime
 from itertools import chain, count, islice
 from numbers import Integral
 from operator import countOf, itemgetter, length_hint
@@ -24,14 +25,23 @@ from jobrunner.formats.values.object_reuse import (
     IMMUTABLE,
     SIZE_CHECK_PAIRS,
     check_lists,
+    copy_container,
     describe_non_pair,
-    is_immutable,
     is_large,
     item_bytes,
 )
-from jobrunner.functions.keys import DECODABLE, KEY_TYPES, encode_joined, encode_keys, joined_keys, normalize_key
+from jobrunner.functions.keys import (
+    DECODABLE,
+    KEY_TYPES,
+    NAN,
+    encode_joined,
+    encode_keys,
+    joined_keys,
+    levels,
+    normalize_key,
+)
 from jobrunner.functions.pickling import NO_LAYOUT, Layout, RowPickler, layouts, load_rows
-from jobrunner.functions.reducers import BuiltinReducer, Count, Mean, Sum
+from jobrunner.functions.reducers import BuiltinReducer, Count, Mean, Sum, holds_nan
 from jobrunner.functions.user_function import BadPair
 from jobrunner.shuffle.kernels.columns import (
     CapturedValues,
@@ -65,6 +75,7 @@ _TABLE_BYTES = 216  # The same for a set, a dict or an instance.
 
 _PAIR_TYPES = {tuple, list}
 _SMALL = IMMUTABLE - {str, bytes}
+_NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}
 
 
 def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
@@ -76,8 +87,14 @@ def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
 
 
 def take_some(source: Iterator[Any], count: int) -> list[Any]:
-    """Take up to `count` items, stopping early at a large one. Sizes are checked every SIZE_CHECK_PAIRS items."""
-    some = list(islice(source, min(SIZE_CHECK_PAIRS, count)))
+    """Take up to `count` items, stopping early at a large one. Sizes are checked every SIZE_CHECK_PAIRS items.
+
+    If the first item is a list, all lists are copied, because user code may refill them.
+    """
+    some = list(islice(source, 1))
+    if some and type(some[0]) is list:
+        some, source = [some[0].copy()], map(copy_container, source)
+    some.extend(islice(source, min(SIZE_CHECK_PAIRS, count) - 1))
     full = SIZE_CHECK_PAIRS
     while len(some) == full < count and not is_large(some[-1]):
         full = min(full + SIZE_CHECK_PAIRS, count)
@@ -88,7 +105,8 @@ def take_some(source: Iterator[Any], count: int) -> list[Any]:
 def counted_keys(items: list[Any]) -> list[Any]:
     """Return the keys for Count(): the key of a (key, 1) pair, or any other item itself.
 
-    Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair.
+    Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair, and
+    RefilledList.
     """
     kinds, one = set(map(type, items)), 1
     if not any(issubclass(kind, tuple | list) for kind in kinds):
@@ -97,6 +115,7 @@ def counted_keys(items: list[Any]) -> list[Any]:
         with suppress(ValueError):
             if len(keys := [key for key, value in items if value is one]) == len(items):
                 return keys
+    check_lists(items, kinds)
     return list(map(_counted_key, items))
 
 
@@ -114,8 +133,9 @@ def _counted_key(item: Any) -> Any:
 
 def unzip(pairs: list[Any]) -> tuple[list[Any], list[Any]]:
     """Split pairs into keys and values. Raises RefilledList, or BadPair naming the first item that is not a pair."""
-    check_lists(pairs)
-    if set(map(type, pairs)) <= _PAIR_TYPES:
+    kinds = set(map(type, pairs))
+    check_lists(pairs, kinds)
+    if kinds <= _PAIR_TYPES:
         try:
             return [key for key, _ in pairs], list(map(itemgetter(1), pairs))  # Unpacking checks the length.
         except ValueError:
@@ -187,7 +207,7 @@ class _Chunk:
         self.are_counts = type(key) is str and type(value) is int and -_INT64_END <= value < _INT64_END
         self._first = value
         self._scalars: list[Any] = []
-        self._captured = None if type(value) is not tuple and is_immutable(value) else CapturedValues()
+        self._captured = None if type(value) in IMMUTABLE or isinstance(value, np.number) else CapturedValues()
         self._reducer, self._bytes_max, self._estimate = reducer, bytes_max, 0
 
     def read(self, pairs: Iterator[Any]) -> None:
@@ -366,6 +386,8 @@ class GroupBuffer:
         self._counts: list[Any] = []  # At most one batch of (key, count) rows.
         self._bytes, self._bytes_max = 0, bytes_max
         self._groups: dict[Any, list[Any]] = defaultdict(list)
+        self._nan_groups: dict[bytes, list[Any]] = {}  # The groups whose key may hold a NaN, by encoded key.
+        self._originals: list[tuple[list[Any], Any]] = []  # Groups that are under a normal form, and their keys.
         self._pickler = RowPickler()
         self._layouts = {**layouts(), set: Layout(set.copy), frozenset: Layout(frozenset)}  # Copied in one step.
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
@@ -385,12 +407,15 @@ class GroupBuffer:
             count += taken
             if taken < wanted:
                 break
+        self._load_pickles()
+        self.rows += count
+        return count
+
+    def _load_pickles(self) -> None:
         if self._pickles:
             for (values, index), value in zip(self._places, load_rows(b"".join(self._pickles)), strict=True):
                 values[index] = value
             self._pickles, self._places = [], []
-        self.rows += count
-        return count
 
     def _read_step(self, pairs: Iterator[Any]) -> int:
         keys: list[str] = []
@@ -406,9 +431,30 @@ class GroupBuffer:
             self._group_ones()
             pairs, self._ones = rest, None
         known = len(self._groups)
-        count = self._read(pairs)
-        self._bytes += _key_bytes(_keys_after(self._groups, known))
-        return len(keys) + count
+        targets = self._read(pairs)
+        new = _keys_after(self._groups, known)
+        size, may_hold_nan = _measure_keys(new)
+        self._bytes += size
+        if may_hold_nan and holds_nan(new):
+            self._merge_nan_groups(new, targets)
+        return len(keys) + len(targets)
+
+    def _merge_nan_groups(self, new: list[Any], targets: list[list[Any]]) -> None:
+        """Merge the groups of new keys into those of equal keys, in input order. A dict tells NaN objects apart.
+
+        `targets` is the result of the call to `_read` that has added the keys.
+        """
+        merged: dict[int, list[Any]] = {}  # The list to move to, by the id of the list that has the value.
+        for key, encoded in zip(new, encode_keys(new).to_pylist(), strict=True):
+            if encoded in self._nan_groups:
+                first = self._nan_groups[encoded]
+                merged[id(self._groups.pop(key))] = merged[id(first)] = first
+            elif NAN in encoded:
+                self._nan_groups[encoded] = self._groups[key]
+        self._load_pickles()
+        moved = [(merged[id(values)], values.pop()) for values in reversed(targets) if id(values) in merged]
+        for first, value in reversed(moved):
+            first.append(value)
 
     def _count_ones(self) -> None:
         """Add the uncounted keys to the counts, and reserve memory for the groups that new keys will become."""
@@ -425,16 +471,16 @@ class GroupBuffer:
             self._groups.update(zip(keys_of(rows).to_list(), map([1].__mul__, counts), strict=True))
         self._counts = []
 
-    def _read(self, pairs: Iterator[Any]) -> int:
-        """Add pairs until the buffer is full, and return their count."""
-        groups, count, objects = self._groups, 0, 0
+    def _read(self, pairs: Iterator[Any]) -> list[list[Any]]:
+        """Add pairs until the buffer is full. Return for each of them the list that received its value."""
+        groups, targets, objects = self._groups, [], 0
         for pair in pairs:
-            count += 1
             try:
                 key, value = pair if type(pair) is tuple else _checked_pair(pair)
                 values = groups[key]
-            except (TypeError, ValueError):  # Not a pair, or an unhashable key.
-                values = groups[normalize_key(_checked_pair(pair)[0])]
+            except (TypeError, ValueError):  # Not a pair, or a key that cannot be hashed or compared.
+                values = self._group_by_normal_form(_checked_pair(pair)[0])
+            targets.append(values)
             if type(value) in _SMALL:
                 values.append(value)
                 objects += 1
@@ -451,7 +497,14 @@ class GroupBuffer:
             if self._bytes >= self._bytes_max:
                 break
         self._bytes += _OBJECT_BYTES * objects
-        return count
+        return targets
+
+    def _group_by_normal_form(self, key: Any) -> list[Any]:
+        """Return the list for a key that a dict rejects, such as a numpy int that collides with a Decimal."""
+        values = self._groups[normalize_key(key)]
+        if not values:
+            self._originals.append((values, key))
+        return values
 
     def _append_copy(self, values: list[Any], value: Any) -> int:
         """Append a snapshot of a value, and return its estimated size. Raises BadValue."""
@@ -474,11 +527,15 @@ class GroupBuffer:
         values.append(restore(copy) if restore else copy)
         return size
 
-    def take(self) -> dict[Any, list[Any]]:
-        """Return the values of each key, and clear the buffer."""
+    def take(self) -> tuple[list[Any], list[list[Any]]]:
+        """Return the keys and the values of each, and clear the buffer."""
         self._group_ones()
         groups, self._groups, self._bytes, self.rows = self._groups, defaultdict(list), 0, 0
-        return groups
+        keys, lists = list(groups), list(groups.values())
+        if originals := {id(values): key for values, key in self._originals}:
+            keys = list(map(originals.get, map(id, lists), keys))
+        self._nan_groups, self._originals = {}, []
+        return keys, lists
 
 
 def _keys_after(table: dict[Any, Any], known: int) -> list[Any]:
@@ -491,18 +548,18 @@ def _counts_bytes(counts: Any) -> int:
     return _GROUP_BYTES * len(counts) + rows_bytes(counts)
 
 
-def _key_bytes(keys: list[Any]) -> int:
-    """Estimate the memory of new keys in a GroupBuffer. Raises UnsupportedKey."""
-    size, items = _GROUP_BYTES * len(keys), keys
-    while items:
-        kinds = set(map(type, items))
+def _measure_keys(keys: list[Any]) -> tuple[int, bool]:
+    """Estimate the memory of new keys in a GroupBuffer, and tell whether their types have NaNs.
+
+    Raises UnsupportedKey.
+    """
+    size, may_hold_nan = _GROUP_BYTES * len(keys), False
+    for items, kinds in levels(keys):
         if not kinds <= KEY_TYPES:  # Other types need validation.
-            return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys))
+            return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
         size += _OBJECT_BYTES * len(items) + (0 if kinds <= _SMALL else sum(map(length_hint, items)))
-        if tuple not in kinds:
-            break
-        items = list(chain.from_iterable(items if len(kinds) == 1 else (item for item in items if type(item) is tuple)))
-    return size
+        may_hold_nan |= not kinds <= _NEVER_NAN
+    return size, may_hold_nan
 
 
 class KeyBuffer:

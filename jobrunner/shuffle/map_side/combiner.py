@@ -234,8 +234,7 @@ class FunctionCombiner(NoCombiner):
         return combined
 
     def _combine_groups(self) -> Iterator[Any]:
-        groups = self._groups.take()
-        keys, lists = list(groups), list(groups.values())
+        keys, lists = self._groups.take()
         singles: Iterable[Any] = ()
         is_single = [len(values) == 1 for values in lists]
         if is_single.count(True) > _SINGLES_MAX:

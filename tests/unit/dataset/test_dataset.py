@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import reduce
 from itertools import islice
@@ -294,6 +294,12 @@ def test_sort_orders_prefixes_and_puts_none_last(descending: bool) -> None:
         assert result == [*(ordered[::-1] if descending else ordered), None, None]
 
 
+def test_distinct_treats_equal_timedeltas_as_one() -> None:
+    pd = pytest.importorskip("pandas")
+    durations = [timedelta(days=1), pd.Timedelta(days=1), pd.Timedelta(days=1, nanoseconds=1)]
+    assert collect(jr.from_items(durations).distinct()) == durations[::2]
+
+
 # --- joins -----------------------------------------------------------------------------------------------------------
 
 
@@ -303,6 +309,13 @@ def test_join_pairs_records_that_are_not_rows_and_merges_dataclasses(broadcast: 
     assert collect(words) == [("a", 1.0), ("bb", 2), ("ccc", None)]
     sales = jr.from_items([Sale("a", 1)]).join(jr.from_items([Sale("a", 2)]), "shop", suffix="_r", broadcast=broadcast)
     assert collect(sales) == [{"shop": "a", "cents": 1, "cents_r": 2}]
+
+
+@both_joins
+def test_nat_joins_nothing_and_sorts_last(broadcast: bool) -> None:
+    days = jr.from_items([{"day": day, "n": n} for n, day in enumerate(np.array(["NaT", "2026-01-01"], "M8[D]"))])
+    joined = days.join(days, "day", how="left", suffix="_r", broadcast=broadcast).sort("day")
+    assert [(row["n"], row["n_r"]) for row in collect(joined)] == [(1, 1), (0, None)]
 
 
 @both_joins

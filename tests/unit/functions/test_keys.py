@@ -65,6 +65,11 @@ def test_equal_keys_share_encoding_and_normal_form(equal: list[Any]) -> None:
     assert len({repr(normalize_key(key)) for key in equal}) == 1
 
 
+def test_fraction_may_consist_of_numpy_ints() -> None:
+    third: Any = Fraction(*np.array([1, 3]))
+    assert encode_key(third) == encode_key(Fraction(1, 3)) and repr(normalize_key(third)) == "Fraction(1, 3)"
+
+
 @pytest.mark.parametrize(("limit", "sign"), [(datetime.min, 1), (datetime.max, -1)])
 def test_datetime_outside_utc_range_is_normalized(limit: datetime, sign: int) -> None:
     """Such times serve as sentinels, and `astimezone` raises OverflowError for them."""

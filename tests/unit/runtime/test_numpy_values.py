@@ -64,12 +64,19 @@ def read_back(name: str, pairs: Any) -> list[tuple[Any, Any]]:
     return list(output_format(name).read_back(part))
 
 
-@pytest.mark.parametrize(("scalar", "plain"), SCALARS)
+@pytest.mark.parametrize(("scalar", "plain"), [pair for pair in SCALARS if type(pair[1]) is not date])
 def test_scalar_is_same_key_as_python_value(scalar: Any, plain: Any) -> None:
     assert encode_keys([scalar, (scalar, 1)]).to_pylist() == [encode_key(plain), encode_key((plain, 1))]
 
 
-@pytest.mark.parametrize("scalar", [*INEXACT, np.complex64(1)])
+@pytest.mark.parametrize("mappers", [1, 3])
+def test_datetime64_is_one_key_whatever_its_unit(mappers: int) -> None:
+    times = [np.datetime64("2024-02"), np.datetime64("2024-02-01"), np.datetime64("2024-02-01T00:00")]
+    job = Job(map=lambda time: [(time, 1)], reduce=lambda time, ones: [(str(time), sum(ones))])
+    assert run_inline(job, times, mappers=mappers) == [("2024-02", 3)]
+
+
+@pytest.mark.parametrize("scalar", [*INEXACT, np.complex64(1), np.zeros(1, "i4,i4")[0]])
 def test_scalar_without_equal_key_is_rejected(scalar: Any) -> None:
     with pytest.raises(UnsupportedKey):
         encode_key(scalar)

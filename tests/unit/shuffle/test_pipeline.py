@@ -7,6 +7,7 @@ import re
 import zlib
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, tzinfo
+from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,6 +22,7 @@ from hypothesis import strategies as st
 
 from jobrunner import Job, task
 from jobrunner.errors import TaskError
+from jobrunner.formats.values.object_reuse import RefilledList
 from jobrunner.functions.keys import UnsupportedKey, encode_keys
 from jobrunner.functions.reducers import (
     BadValue,
@@ -136,6 +138,56 @@ def test_combiner_does_not_change_result() -> None:
         with patch("jobrunner.shuffle.map_side.combiner._TRIAL_ROWS", trial_rows):
             check_user_combine()
             check_identity_combine()
+
+
+@pytest.mark.parametrize("wrap", [lambda nan: nan, lambda nan: ("a", (nan,))])
+def test_combiner_receives_values_of_all_nan_keys_in_order(wrap: Callable[[Any], Any]) -> None:
+    """A dict finds a NaN only by identity, so it would keep a list for each object."""
+    nans = [math.nan, np.float32("nan"), math.nan, 1.0, float("nan")]
+    pairs = [(wrap(nans[number % 5]), [[number]] if number % 3 else number) for number in range(2_000)]
+    assert_output(run([pairs], 1, collect, Each())[0], model([pairs]))
+
+
+def test_combiner_keeps_key_that_a_dict_cannot_compare() -> None:
+    """-1 and -2 have the same hash, and comparing a Decimal with a numpy int raises TypeError."""
+    pairs = [(Decimal(-1), "a"), (np.int64(-2), "b"), (np.int64(-1), "c"), (-2, "d")]
+    expected = [(np.int64(-2), ["b", "d"]), (Decimal(-1), ["a", "c"])]
+    assert repr(run([pairs], 1, collect, Each())[0]) == repr([expected])
+
+
+def test_int_with_too_many_digits_to_print_is_a_key() -> None:
+    assert run([[(10**5_000, 1), (Fraction(10**5_000), 2)]], 1, Sum(), Sum())[0] == [[(10**5_000, 3)]]
+
+
+@pytest.mark.parametrize("reducer", [Count(), Distinct()])
+def test_list_refilled_as_pair_is_captured_or_rejected(reducer: BuiltinReducer) -> None:
+    def refilled(*before: Any) -> Iterator[Any]:
+        yield from before
+        pair = ["", 1]
+        for key in "abc":
+            pair[0] = key
+            yield pair
+        yield "d", 1
+
+    is_bare = isinstance(reducer, Count)
+    assert run([refilled()], 1, reducer, reducer, bare=is_bare)[0] == [[(key, 1) for key in "abcd"]]
+    with pytest.raises(RefilledList):
+        run([refilled(("x", 1), ("y", 1))], 1, reducer, reducer, bare=is_bare)
+
+
+class Reading(float):
+    number = 0
+
+
+def test_attributes_of_a_number_are_kept_as_yielded() -> None:
+    def readings() -> Iterator[tuple[str, Reading]]:
+        reading = Reading(1.5)
+        for number in range(20):
+            reading.number = number
+            yield "k", reading
+
+    [[(_, values)]], _ = run([readings()], 1, collect)
+    assert [value.number for value in values] == list(range(20))
 
 
 @settings(max_examples=20, deadline=None)

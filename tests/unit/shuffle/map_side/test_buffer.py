@@ -191,7 +191,7 @@ def test_flat_and_nested_values_are_captured_like_deep_copies(is_grouped: bool) 
         buffer, source = GroupBuffer(1 << 30), pairs()
         while buffer.fill(source):
             pass
-        found = buffer.take()["key"]
+        _, (found,) = buffer.take()
     else:
         found = [value for _, value in read(pairs())]
     assert list(map(state_of, found)) == expected
