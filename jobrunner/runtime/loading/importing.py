@@ -215,7 +215,7 @@ def _may_change_files(statement: ast.stmt) -> bool:
     match statement:
         case ast.Import() | ast.ImportFrom() | ast.FunctionDef() | ast.ClassDef():
             return False
-        case ast.Assign(value=ast.Call(func=ast.Name(id="Job"))):
+        case ast.Assign(value=ast.Call(func=ast.Name(id="Job") | ast.Attribute(attr="Job"))):
             return False
     return not is_main_guard(statement) and any(isinstance(node, ast.Call) for node in ast.walk(statement))
 
