@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import open_output
+from jobrunner.system import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 
 JOB = """
@@ -22,7 +23,7 @@ import jobrunner as jr
 
 def wait_at(gate):
     while os.path.exists(f"{jr.param('home')}/hold-{gate}"):
-        open(f"{jr.param('home')}/waiting", "w").close()
+        open(f"{jr.param('home')}/waiting.{os.getpid()}", "w").close()
         time.sleep(0.02)
         jr.task().progress()
 
@@ -78,8 +79,15 @@ class Home:
         (self.path / f"hold-{gate}").touch()
         return self.path / f"hold-{gate}"
 
-    def wait_at_gate(self) -> None:
-        wait_until((self.path / "waiting").exists, what="a task at the gate")
+    def wait_at_gate(self) -> int:
+        """Wait for a task at a gate, and return its pid."""
+        wait_until(lambda: any(self.path.glob("waiting.*")), what="a task at the gate")
+        return int(next(self.path.glob("waiting.*")).suffix[1:])
+
+    def open_without(self, gate: Path, pid: int) -> None:
+        """Open a gate once this process is gone. It outlives its worker by a moment, in which it could pass."""
+        wait_until(lambda: not process_alive(pid), what="the end of the task at the gate")
+        gate.unlink()
 
     @property
     def calls(self) -> list[int]:
@@ -187,13 +195,13 @@ def test_stopped_run_resumes_where_it_was(
     words, gate = [*home.job(target=target), "--masters", 1, "--slots", 1], home.hold(4)
     process = home.start(*words)
     try:
-        home.wait_at_gate()
+        pid = home.wait_at_gate()
     finally:
         (os.kill if how == "kill" else os.killpg)(process.pid, signal.SIGINT if how == "ctrl-c" else signal.SIGKILL)
     _, err = process.communicate(timeout=60)
     assert how != "ctrl-c" or command_in(err, "to resume it: ") == [*map(str, words), "--resume"]
     finished = len(home.calls)
-    gate.unlink()
+    home.open_without(gate, pid)
     _, err = home.run(*words, "--resume")
     assert finished and f"{finished} of {FILES} in map" in err
     assert home.calls == [*range(FILES)]
@@ -243,12 +251,12 @@ def test_drained_worker_hands_over_its_map_output(home: Home, cluster: LocalClus
     gate = home.hold(FILES - 1)
     cluster.client.drain_worker(1)
     handle = cluster.client.job(home.run(*home.job("submit"))[0].strip())
-    home.wait_at_gate()
+    pid = home.wait_at_gate()
     wait_until(lambda: cluster.client.drain_worker(0).needed == FILES - 1, what="map output on the draining worker")
     cluster.client.drain_worker(1, on=False)
     wait_until(lambda: not cluster.client.drain_worker(0).needed, what="the hand-over")
     cluster.kill_worker(0)
     wait_until(lambda: any(one.state == "lost" for one in cluster.status().workers), what="the loss of the worker")
-    gate.unlink()
+    home.open_without(gate, pid)
     assert handle.wait(90).counters["lines"] == FILES
     assert (home.calls, home.totals) == ([*range(FILES)], TOTALS)
