@@ -4,7 +4,6 @@ import re
 import shlex
 import subprocess
 import sys
-import time
 import zipfile
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from jobrunner.compat.streaming import streaming_job
 from jobrunner.errors import TaskError
 from jobrunner.system import process_alive
 from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
 
 ROOT = Path(__file__).parents[3]
 
@@ -35,6 +35,10 @@ def run(cluster: LocalCluster, text: str, words: list[str], **options: Any) -> t
         handle = cluster.client.submit(job, output="out", **options)
     counters = handle.wait().counters
     return [part.read_text() for part in sorted(Path("out").glob("part-*"))], counters
+
+
+def programs_ended() -> bool:
+    return not any(process_alive(int(pid)) for pid in Path("pids").read_text().split())
 
 
 def test_example_runs_as_its_header_says(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -63,7 +67,7 @@ def test_stuck_program_fails_and_is_killed(script: str, message: str, cluster: L
     Path("stuck.sh").write_text("echo the last words >&2\n" + script.replace("PIDS", str(tmp_path / "pids")))
     with pytest.raises(TaskError, match=f"{message}.*the last words"):
         run(cluster, "a\n", ["-mapper", "stuck.sh", "-Dmapreduce.task.timeout=2000"])
-    assert not any(process_alive(int(pid)) for pid in Path("pids").read_text().split())
+    wait_until(programs_ended, what="the end of the programs")  # A killed process needs a CPU to exit.
     assert not Path("out").exists()
 
 
@@ -74,13 +78,9 @@ def test_killed_job_ends_its_programs(cluster: LocalCluster, tmp_path: Path) -> 
     with SideFiles() as files:
         job = streaming_job(CommandLine.parse(["-input", "in", "-mapper", "slow.sh"]), files)
         handle = cluster.client.submit(job, output="out")
-    while not (Path("pids").exists() and Path("pids").read_text()):
-        time.sleep(0.05)
+    wait_until(lambda: Path("pids").exists() and Path("pids").read_text(), what="the start of the programs")
     handle.kill()
-    deadline = time.monotonic() + 60
-    while any(process_alive(int(pid)) for pid in Path("pids").read_text().split()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(programs_ended, what="the end of the programs")
 
 
 def test_tasks_have_private_directories_with_shipped_files(cluster: LocalCluster) -> None:
