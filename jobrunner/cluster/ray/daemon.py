@@ -24,6 +24,7 @@ import sys
 import threading
 import time
 import warnings
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -160,20 +161,22 @@ def actor_name(cluster_id: str, role: str, number: int) -> str:
     return f"jobrunner-{cluster_id[:12]}-{role}-{number}"
 
 
-def files_of_others(spec: DaemonSpec) -> dict[str, bytes]:
-    """Return the cluster's files from the first master actor that has them, or an empty dict."""
+def _ask_masters(names: Iterable[str], namespace: str, method: str) -> Iterator[Any]:
+    """Call a method of each master actor in turn, and yield the results of those that respond."""
     ray: Any = importlib.import_module("ray")
-    for name in spec.siblings:
-        if name == spec.name_of():
-            continue
+    for name in names:
         try:
-            actor = ray.get_actor(name, namespace=spec.namespace)
-            files: dict[str, bytes] = ray.get(actor.files.remote(), timeout=_CALL_TIMEOUT_S)
+            actor = ray.get_actor(name, namespace=namespace)
+            result = ray.get(getattr(actor, method).remote(), timeout=_CALL_TIMEOUT_S)
         except (ValueError, ray.exceptions.RayError, TimeoutError):
             continue
-        if files:
-            return files
-    return {}
+        yield result
+
+
+def files_of_others(spec: DaemonSpec) -> dict[str, bytes]:
+    """Return the cluster's files from the first master actor that has them, or an empty dict."""
+    others = (name for name in spec.siblings if name != spec.name_of())
+    return next(filter(None, _ask_masters(others, spec.namespace, "files")), {})
 
 
 def record_masters(spec: DaemonSpec, home: Path) -> list[str]:
@@ -181,13 +184,7 @@ def record_masters(spec: DaemonSpec, home: Path) -> list[str]:
 
     The node's cluster.json may list only masters that have since been replaced. Blocks while Ray's head is down.
     """
-    ray: Any = importlib.import_module("ray")
-    addresses = []
-    for name in spec.siblings:
-        with contextlib.suppress(ValueError, ray.exceptions.RayError, TimeoutError):
-            actor = ray.get_actor(name, namespace=spec.namespace)
-            status: DaemonStatus = ray.get(actor.status.remote(), timeout=_CALL_TIMEOUT_S)
-            addresses += [status.address] if status.address else []
+    addresses = [status.address for status in _ask_masters(spec.siblings, spec.namespace, "status") if status.address]
     if addresses:
         with contextlib.suppress(OSError):  # The directory was deleted.
             write_private(home / SEEDS_FILE, "\n".join(addresses).encode())
