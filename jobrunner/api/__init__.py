@@ -5,6 +5,7 @@
     submission.py                           validate, list the input, plan, upload, submit
     input_check.py, input_sampler.py        check input files; sample them for TotalOrder()
     trial.py, inline.py, rollback.py        the options `limit` and `inline`; isolation of tasks in one process
+    exclusive.py                            one thread at a time plans a job or runs it inline
     shipping/                               bundle the code, values and files that ship with a job
     leftovers.py                            clean up after killed runs
     locks.py, kv.py, sessions.py            locks and the key-value store; async_client.py for asyncio

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.api.definition import JobDefinition
+from jobrunner.api.exclusive import exclusive
 from jobrunner.api.leftovers import clean_up_leftovers
 from jobrunner.api.rollback import Checkpoint
 from jobrunner.api.shipping.pickling import snapshot_of, step_codes
@@ -123,6 +124,7 @@ class LocalJob:
                 run_and_seal(msgspec.structs.replace(attempt, attempt=1))
 
 
+@exclusive()
 def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, launch: LaunchOptions) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 

@@ -27,6 +27,7 @@ import msgspec
 
 from jobrunner.api.cluster_connection import ClusterConnection
 from jobrunner.api.definition import Input, JobDefinition, read_resource_request
+from jobrunner.api.exclusive import exclusive
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.map_tasks import final_tasks, wanted_tasks
 from jobrunner.api.pipes import pipe_name, store_pipe
@@ -131,6 +132,7 @@ def submit(cluster: Destination, job: JobDefinition, request: JobRequest) -> Job
     return send(cluster, built)
 
 
+@exclusive()
 def prepare(
     job: JobDefinition,
     request: JobRequest,

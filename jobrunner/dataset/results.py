@@ -8,11 +8,11 @@ import base64
 import json
 import os
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
+from jobrunner.api.exclusive import exclusive
 from jobrunner.api.job import Job
 from jobrunner.dataset.compiler import compile_job
 from jobrunner.dataset.estimates import local_files
@@ -35,8 +35,6 @@ _UNSHARED = (
     "output: collect(), take() and count() pass their result through a temporary directory, which the workers' hosts "
     'cannot see; name a new directory on storage that they share with this machine, as in output="s3://bucket/tmp/1"'
 )
-
-_unpickling = threading.Lock()  # The classes that rows refer to are registered for the whole process.
 
 
 class Explanation(str):
@@ -105,6 +103,7 @@ class Runs:
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(job, result)]))
 
 
+@exclusive()
 def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
     from jobrunner.api.shipping.pickling import snapshot_of
@@ -115,11 +114,10 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
     _, order, memo_size = max(headers, key=lambda header: (header[0] == job_id, header[0]))
-    with _unpickling:
-        register_classes(snapshot_of(job).classes)
-        order_classes(tuple(order), memo_size)
-        sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
-        return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
+    register_classes(snapshot_of(job).classes)
+    order_classes(tuple(order), memo_size)
+    sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
+    return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
 
 
 def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:

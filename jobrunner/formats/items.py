@@ -8,7 +8,6 @@ ship in the code bundle instead, where those of the job file keep their identity
 
 import io
 import pickle
-import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from types import FunctionType, ModuleType
@@ -22,7 +21,6 @@ from jobrunner.ids import RecordPosition
 ITEMS_URL = "<items>"  # Stands for the items wherever an input's URL is required.
 
 _LIST_ITEMS, _LIST_BYTES = 4_096, 1 << 20  # A list grows until it reaches one of these sizes.
-_sharing = threading.Lock()  # Several threads may submit one job.
 
 
 def check_items(items: object) -> Sequence[Any]:
@@ -73,8 +71,7 @@ class Items(InputFormat):
     def _pickle(self, first: int, items: list[Any]) -> bytes:
         file = io.BytesIO()
         try:
-            with _sharing:
-                _Pickler(file, self._shared).dump((first, items))
+            _Pickler(file, self._shared).dump((first, items))
         except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
             for number, item in enumerate(items if len(items) > 1 else (), first):
                 self._pickle(number, [item])

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.api.exclusive import exclusive
 from jobrunner.api.inline import LocalJob
 from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
@@ -53,6 +54,7 @@ _JOB = job_id_from_number(0)
 _SETTINGS = Settings(input=InputSection(split_files_max=1), output=OutputSection(regroup_bytes=0))
 
 
+@exclusive()
 def run_inline(
     job: Job,
     records: Iterable[Any],

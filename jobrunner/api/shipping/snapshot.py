@@ -50,7 +50,7 @@ from jobrunner.runtime.loading.fingerprint import (
     operations,
     reduce_environment,
 )
-from jobrunner.runtime.loading.importing import is_main_guard
+from jobrunner.runtime.loading.importing import is_main_guard, parse_module
 from jobrunner.runtime.loading.process_settings import read_settings, read_variables
 from jobrunner.runtime.loading.restore import Place
 from jobrunner.runtime.random_numbers import global_generator, global_generator_name
@@ -517,7 +517,7 @@ def _is_importable(name: str) -> bool:
 def _guarded_lines(source: str) -> list[range]:
     """Return the lines of each `if __name__ == "__main__":` block."""
     try:
-        statements = ast.parse(source).body
+        statements = parse_module(source).body
     except SyntaxError:
         return []
     return [

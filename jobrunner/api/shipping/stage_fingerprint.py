@@ -34,7 +34,7 @@ from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.planner.code_bundle import MAIN_ALIAS, Bundle
 from jobrunner.resume.records import digest
 from jobrunner.runtime.loading.fingerprint import global_names, has_foreign_metaclass, module_of_globals, nested_code
-from jobrunner.runtime.loading.importing import is_main_guard
+from jobrunner.runtime.loading.importing import is_main_guard, parse_module
 from jobrunner.runtime.loading.process_settings import LOOKUPS, looked_up, read_settings
 from jobrunner.runtime.loading.restore import Place
 
@@ -137,7 +137,7 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
 @lru_cache(maxsize=256)
 def _statements(source: bytes) -> list[_Statement]:
     try:
-        body = ast.parse(source).body
+        body = parse_module(source).body
     except (SyntaxError, ValueError):
         return []
     return [_statement(node) for node in body if not is_main_guard(node)]

@@ -9,6 +9,7 @@ on the worker, it is skipped with a warning, and `restore.py` supplies the submi
 
 import ast
 import contextlib
+import gc
 import linecache
 import os
 import re
@@ -33,6 +34,7 @@ from jobrunner.runtime.random_numbers import importing_in_task
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
+_parsing = threading.Lock()
 
 
 def is_installed(file: str) -> bool:
@@ -183,7 +185,7 @@ class _BundleLoader(SourceFileLoader):
             with importing_in_task(module):  # `restore` adopts the RNGs that were reachable at submission.
                 super().exec_module(module)
             return
-        tree = _WithoutTableWrites().visit(ast.parse(self._module.source, self.path))
+        tree = _WithoutTableWrites().visit(parse_module(self._module.source, self.path))
         vars(module)[_ON_ERROR] = self._skip
         with files_protected() if any(map(_may_change_files, tree.body)) else contextlib.nullcontext():
             exec(_compile_with_handlers(tree, self.path), vars(module))
@@ -218,6 +220,18 @@ def _may_change_files(statement: ast.stmt) -> bool:
         case ast.Assign(value=ast.Call(func=ast.Name(id="Job") | ast.Attribute(attr="Job"))):
             return False
     return not is_main_guard(statement) and any(isinstance(node, ast.Call) for node in ast.walk(statement))
+
+
+def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
+    """Like `ast.parse`, which in Python 3.11.5 to 3.11.7 fails if a finalizer lets another thread parse meanwhile."""
+    with _parsing:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return ast.parse(source, path)
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 def is_main_guard(statement: ast.stmt) -> bool:
