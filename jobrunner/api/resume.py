@@ -283,7 +283,10 @@ class JobCodeFingerprints:
                 *code.variables,
                 *(each for one in fingerprints if one.stage in parents for each in one.variables),
             }
-            fingerprints.append(Fingerprint(name, source, parts, tuple(sorted(variables)), code.uses_position, frame))
+            files = self.fingerprinter.named_files(code, plan.params)
+            fingerprints.append(
+                Fingerprint(name, source, parts, tuple(sorted(variables)), code.uses_position, frame, files)
+            )
         # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
         earlier = history.latest.classes if history else ()
         classes = tuple(dict.fromkeys([*earlier, *self._classes]))

@@ -157,6 +157,7 @@ class Fingerprint(PlanValue, frozen=True):
     variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
     uses_position: bool = False  # Its output may depend on a task's number.
     frame: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
+    files: tuple[str, ...] = ()  # The data files that the code names, which a native library may read.
 
 
 class ResumePlan(PlanValue, frozen=True, omit_defaults=True):

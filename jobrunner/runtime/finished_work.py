@@ -117,7 +117,8 @@ class _Attempt(TaskStorage):
             else:
                 self._keep(replace(record, report=done), store)
                 return replace(done, counters=done.counters | marks)
-        with noting_opened_files(self._run.directory):
+        named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
+        with noting_opened_files(self._run.directory, named):
             done = compute(self)
         reads = _values_read(done, has_side_partitions=self._side_partitions > 1)
         files = tuple(sorted(opened))

@@ -12,7 +12,7 @@ import linecache
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -45,12 +45,13 @@ def file_version(path: str) -> str:
 
 
 @contextlib.contextmanager
-def noting_opened_files(directory: str) -> Iterator[None]:
+def noting_opened_files(directory: str, named: Iterable[str]) -> Iterator[None]:
     """Add the files that user code opens to `opened`, except those that it writes or deletes.
 
-    `directory` is the worker's, which holds shipped files and scratch space.
+    `directory` is the worker's, which holds shipped files and scratch space. The files in `named` count as opened if
+    they exist.
     """
-    watcher = _Watcher(directory)
+    watcher = _Watcher(directory, named)
     _replace_open(_OPEN, watcher.open)
     try:
         yield
@@ -66,10 +67,11 @@ def _replace_open(old: object, new: object) -> None:
 
 
 class _Watcher:
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, named: Iterable[str]) -> None:
         self._directory = directory
         self._read: dict[str, tuple[str, str] | None] = {}  # By the path as given. None: it does not count.
         self._written: set[str] = set()
+        self._read |= {path: self._identify(path) for path in named if os.path.isfile(path)}
 
     def open(self, file: Any, mode: str = "r", *others: Any, **options: Any) -> Any:
         if isinstance(file, str | bytes | os.PathLike) and isinstance(mode, str) and _is_user_code(sys._getframe()):
@@ -78,7 +80,7 @@ class _Watcher:
                 if path not in self._read and len(self._read) < FILES_MAX:
                     self._read[path] = self._identify(path)
             elif path in self._read or len(self._written) < FILES_MAX:
-                self._written.add(path)
+                self._written.add(_absolute(path))
         try:
             return _OPEN(file, mode, *others, **options)
         except BaseException as error:
@@ -98,10 +100,17 @@ class _Watcher:
         return path, file_version(path)
 
     def finish(self) -> None:
-        files = [file for given, file in list(self._read.items()) if file and given not in self._written]
+        files = [file for given, file in list(self._read.items()) if file and _absolute(given) not in self._written]
         for path, version in files:
             if len(opened) < FILES_MAX and (not version or os.path.exists(path)):
                 opened.add((escape_surrogates(path), version))
+
+
+def _absolute(path: str) -> str:
+    try:
+        return os.path.abspath(path)
+    except OSError:  # The working directory has been deleted.
+        return path
 
 
 def _is_user_code(frame: FrameType) -> bool:

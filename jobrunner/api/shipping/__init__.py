@@ -4,4 +4,6 @@ pickling.py         builds the bundle
 local_modules.py    finds the modules that ship as source
 snapshot.py         captures the values that the functions can reach
 side_files.py       reads files, archives and requirements
+
+`stage_fingerprint.py` hashes what each stage's functions reach, with `file_digests.py` and `named_files.py`.
 """

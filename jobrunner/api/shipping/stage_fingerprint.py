@@ -28,6 +28,7 @@ import msgspec
 
 from jobrunner.api.shipping.file_digests import PackageDigest, file_digest, package_digest
 from jobrunner.api.shipping.local_modules import code_of_unimported, imported_names
+from jobrunner.api.shipping.named_files import may_read_unseen, named_files
 from jobrunner.api.shipping.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
 from jobrunner.functions.decorators import user_functions
 from jobrunner.functions.rate_limit import CallLimits
@@ -39,6 +40,7 @@ from jobrunner.runtime.loading.process_settings import LOOKUPS, looked_up, read_
 from jobrunner.runtime.loading.restore import Place
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
+_TEXTS_MAX, _TEXT_CHARS_MAX = 500, 2_000  # Larger collections and longer strings are not searched for file names.
 _WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
 _ALWAYS_USED = frozenset({"codecs", "_codecs", "copyreg"})  # Python itself reads their registries.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
@@ -59,6 +61,7 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
     doubts: list[str]
     variables: tuple[str, ...]  # The environment variables that the functions may read.
     uses_position: bool
+    texts: frozenset[str] = frozenset()  # The strings that the functions reach, if they may read files unseen.
 
 
 class JobFingerprinter:
@@ -94,6 +97,12 @@ class JobFingerprinter:
             seen[names[number]] += 1
             names[number] += "'" * (seen[names[number]] - 1)
         return names
+
+    def named_files(self, code: CodeFingerprint, params: dict[str, str]) -> tuple[str, ...]:
+        """Return the data files that the functions name, directly or through a parameter that they name."""
+        homes = {os.path.dirname(module.file) for module in self.bundle.modules}
+        values = (value[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
+        return named_files({*code.texts, *values}, homes)
 
     def may_be_seeded(self) -> bool:
         """Return False if the program has certainly not seeded a global random number generator."""
@@ -222,6 +231,7 @@ class _StageSnapshot(JobSnapshot):
         self._labels: dict[int, str] = {}  # Class names, by id.
         self._included: dict[_Statement, str] = {}  # With their modules.
         self._doubts: list[str] = []
+        self._texts: set[str] = set()
         # A class often has both the map and the reduce function as methods.
         self._other_methods = _function_ids(others) - _function_ids(functions.values())
         self._skipped: list[tuple[Any, Place]] = []
@@ -240,7 +250,14 @@ class _StageSnapshot(JobSnapshot):
         is_code = isinstance(value, type | ModuleType | FunctionType | BuiltinFunctionType)
         if is_code and not self.is_own(package := _package_of(value)):
             self._packages.add(package)
+        if issubclass(type(value), PurePath):
+            self._texts.add(str(value))
         super().visit(value)
+
+    def _hash(self, name: str, parts: Any) -> tuple[bytes]:
+        if len(parts) <= _TEXTS_MAX and len(self._texts) < 10 * _TEXTS_MAX:
+            self._texts.update(part for part in parts if type(part) is str and len(part) <= _TEXT_CHARS_MAX)
+        return super()._hash(name, parts)
 
     def _add_function(self, function: FunctionType) -> None:
         super()._add_function(function)
@@ -456,7 +473,8 @@ class _StageSnapshot(JobSnapshot):
             self._doubts.append("the code imports modules by computed names")
         variables = self._variables()
         parts["the environment variables that the code reads"] = digest(variables)
-        return CodeFingerprint(parts, self._doubts, variables, "attempt_id" in self.names)
+        texts = frozenset(self._texts if may_read_unseen(self._packages) else ())
+        return CodeFingerprint(parts, self._doubts, variables, "attempt_id" in self.names, texts)
 
     def _is_created_by_import(self, place: Place) -> bool:
         module, name = self._global_of(place)

@@ -4,9 +4,13 @@ import dataclasses
 import gzip
 import io
 import os
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from jobrunner.api.shipping.stage_fingerprint import JobFingerprinter
@@ -178,6 +182,50 @@ def test_file_that_a_function_opens_is_compared(project: Project, use: str) -> N
     outcome = project.resume()
     assert outcome.reused == NO_MAPS and "map the file '" in rejections(outcome)
     assert project.resume().reused["map"] == 4
+
+
+def write_lookup_tables(number: int) -> None:
+    os.makedirs("my data", exist_ok=True)
+    pq.write_table(pa.table({"n": [number]}), "my data/n.parquet")
+    Path("n.txt").write_text(str(number))
+    with closing(sqlite3.connect("n.db")) as database:
+        database.execute(f"pragma user_version = {number}")
+
+
+@pytest.mark.parametrize(
+    ("setup", "use"),
+    [
+        ("import pyarrow.parquet as pq", "pq.read_table('my data/n.parquet')[0][0].as_py()"),
+        ("from pyarrow.parquet import read_table; D = 'my data'", "read_table(f'{D}/n.parquet')[0][0].as_py()"),
+        ("import pyarrow.parquet as pq", "pq.read_table(jr.param('table'))[0][0].as_py()"),
+        ("import numpy, pathlib; P = pathlib.Path('n.txt').absolute()", "numpy.loadtxt(P)"),
+        ("import numpy", "numpy.loadtxt(os.path.join(os.path.dirname(__file__), 'n.txt'))"),
+        (
+            "import sqlite3",
+            "sqlite3.connect('file:n.db', uri=True).execute('pragma user_version').fetchone()[0]",
+        ),
+        ("import subprocess", "subprocess.getoutput('cat n.txt | head -1')"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_data_file_that_a_library_reads_is_compared(project: Project, setup: str, use: str) -> None:
+    write_lookup_tables(1)
+    params = {"table": "my data/n.parquet"}
+    fail_in_reduce(project, "int(number)", f"int(number) + int({use})", "import random", setup, params=params)
+    assert project.resume(params=params).reused == ALL_MAPS
+    write_lookup_tables(2)
+    outcome = project.resume(params=params)
+    assert outcome.reused == NO_MAPS and "map the file '" in rejections(outcome)
+
+
+def test_named_data_file_does_not_count_for_its_writers_or_for_other_stages(project: Project) -> None:
+    write_lookup_tables(1)
+    project.write("calls.txt", "")
+    log = "with open(os.path.abspath('calls.txt'), 'a') as file: print(numpy.pi, file=file)\n    yield key, int"
+    lookup = "yield key, int(numpy.loadtxt('n.txt')) * lsit"
+    fail_in_reduce(project, "import random", "import numpy", "yield key, int", log, "yield key, lsit", lookup)
+    write_lookup_tables(2)
+    assert project.resume().reused == ALL_MAPS
 
 
 OPENING = """
