@@ -7,6 +7,7 @@ and is read whole.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal, cast
 
@@ -26,6 +27,8 @@ from jobrunner.spec.plan_values import InputFile
 
 _FILE_MAGIC, _STREAM_MAGIC = b"ARROW1", b"\xff\xff\xff\xff"
 _END_OF_STREAM = _STREAM_MAGIC + bytes(4)
+_BATCHES_SLOT = 10  # The offset of `recordBatches` in the vtable of the footer. See File.fbs in the specification.
+_BLOCK = struct.Struct("<qi4xq")  # A batch's offset, and the sizes of its metadata and body.
 
 
 class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=True):
@@ -95,6 +98,8 @@ class ArrowReader(ColumnarReader):
             if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
                 raise self._invalid("the stream is truncated, or its writer was not closed")
         names = self._open(is_file, None).schema.names
+        if is_file:
+            self._check_single(self._described_bytes())
         columns = self._options.select(self.file, names)
         source = self._open(is_file, [at for at, name in enumerate(names) if name in (columns or ())])
         for batch in self._file_batches(source) if is_file else source:
@@ -109,6 +114,24 @@ class ArrowReader(ColumnarReader):
         self._stream.seek(0)
         options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields or None)
         return (pa.ipc.open_file if is_file else pa.ipc.open_stream)(self._stream, options=options)
+
+    def _described_bytes(self) -> int:
+        """Return the end of the last batch plus the size of the footer, a FlatBuffer that pyarrow has verified."""
+        self._stream.seek(end := self.file.bytes - len(_FILE_MAGIC) - 4)
+        size = int.from_bytes(self._stream.read(4), "little")
+        self._stream.seek(end - size)
+        footer = self._stream.read(size)
+
+        def number(code: str, offset: int) -> int:
+            return int(struct.unpack_from("<" + code, footer, offset)[0])
+
+        table = number("I", 0)
+        vtable = table - number("i", table)
+        if number("H", vtable) <= _BATCHES_SLOT or not (field := number("H", vtable + _BATCHES_SLOT)):
+            return size
+        vector = table + field + number("I", table + field)
+        blocks = footer[vector + 4 :][: number("I", vector) * _BLOCK.size]
+        return size + int(max(map(sum, _BLOCK.iter_unpack(blocks)), default=0))
 
     def _file_batches(self, source: Any) -> Iterator[pa.RecordBatch]:
         for number in range(source.num_record_batches):

@@ -97,6 +97,15 @@ class ColumnarReader(RecordReader):
         """Yield the record batches of the byte range, with at most `rows` rows each."""
         raise NotImplementedError
 
+    def _check_single(self, described_bytes: int) -> None:
+        """Raise BadInput for concatenated files, given a lower bound on the size of the file that the footer describes.
+
+        Any other file precedes that one, so it ends within the remaining bytes. Normally there are few or none.
+        """
+        end = 0 if self._range.start else self.file.bytes - described_bytes
+        if find_marker(self._stream, self._options.seam, start=0, end=end) is not None:
+            raise self._bad("holds several concatenated files, of which only one would be read; pass the originals")
+
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
         try:
             yield from map(self._dropped, filter(len, self._read(rows)))

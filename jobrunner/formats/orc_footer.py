@@ -65,6 +65,7 @@ class OrcFooter:
 
     is_java, is_spark: The program that wrote the file.
     is_julian:         True if the file uses Java's legacy calendar.
+    described_bytes:   The size of the file according to the footer.
     """
 
     def __init__(self, file: BinaryIO, size: int) -> None:
@@ -81,6 +82,8 @@ class OrcFooter:
         if footer.get(10):
             raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
         self.stripes = [Stripe(one.get(1), one.get(1) + one.get(2) + one.get(3), one.get(4)) for one in footer.each(3)]
+        data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
+        self.described_bytes = data_end + postscript.get(5) + postscript.get(1) + tail[-1] + 1
         self.columns = _type(0, footer.each(4), footer.each(7)).children
         self.is_java = footer.get(9) == _JAVA_WRITER
         self.is_spark = any(item.get(1) == b"org.apache.spark.version" for item in footer.each(5))

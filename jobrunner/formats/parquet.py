@@ -131,6 +131,7 @@ class ParquetReader(ColumnarReader):
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         source = pq.ParquetFile(self._stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
+        self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
         columns = self._options.select(self.file, source.schema_arrow.names)
         calendar = ParquetCalendar(source)
         for number in range(source.metadata.num_row_groups):
@@ -175,3 +176,11 @@ def _first_byte(group: Any) -> int:
         if column.has_dictionary_page:
             offsets.append(column.dictionary_page_offset)
     return min(offsets, default=0)
+
+
+def _data_end(metadata: Any) -> int:
+    """Return the file offset after the last row group. Page indexes and Bloom filters may follow it."""
+    if not metadata.num_row_groups:
+        return 0
+    group = metadata.row_group(metadata.num_row_groups - 1)
+    return _first_byte(group) + sum(group.column(number).total_compressed_size for number in range(group.num_columns))

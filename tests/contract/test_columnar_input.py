@@ -1,4 +1,4 @@
-"""The checks that Parquet, ORC and Arrow input share, which run before a job starts."""
+"""The checks that Parquet, ORC and Arrow input share."""
 
 import io
 from pathlib import Path
@@ -12,7 +12,10 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.api.submission import make_request, prepare
+from jobrunner.errors import BadInput
+from jobrunner.formats.registry import input_format
 from jobrunner.spec.settings import Settings
+from tests.support.format_io import read_file
 
 WRITERS = {
     "parquet": pyarrow.parquet.write_table,
@@ -23,7 +26,7 @@ WRITERS = {
 pytestmark = pytest.mark.parametrize("format", WRITERS)
 
 
-def encoded(format: str, text: str) -> bytes:
+def encoded(format: str, text: str | bytes) -> bytes:
     sink = pa.BufferOutputStream()
     WRITERS[format](pa.table({"text": [text]}), sink, compression="none" if format == "parquet" else "uncompressed")
     return bytes(sink.getvalue())
@@ -42,6 +45,20 @@ def test_pipe_with_several_files_is_refused(format: str, tmp_path: Path, monkeyp
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(first + encoded(format, "b"))))
     with pytest.raises(jr.SpecError, match="<stdin> holds several files"):
         submit(format, "-", tmp_path / "out")
+
+
+@pytest.mark.parametrize("texts", [("a", "b"), ("a", "b" * 100_000), ("a" * 100_000, "b"), ("a", "b", "c")], ids=len)
+def test_concatenated_files_fail_the_task(format: str, texts: tuple[str, ...], tmp_path: Path) -> None:
+    (path := tmp_path / "merged").write_bytes(encoded(format, texts[0]))
+    assert read_file(input_format(format), path) == [{"text": texts[0]}]
+    path.write_bytes(b"".join(encoded(format, text) for text in texts))
+    with pytest.raises(BadInput, match="merged: holds several concatenated files"):
+        read_file(input_format(format), path)
+
+
+def test_file_may_store_concatenated_files_as_a_value(format: str, tmp_path: Path) -> None:
+    (path := tmp_path / "archive").write_bytes(encoded(format, value := bytes(100) + 2 * encoded(format, "a")))
+    assert read_file(input_format(format), path) == [{"text": value}]
 
 
 def test_file_of_another_format_is_refused(format: str, tmp_path: Path) -> None:
