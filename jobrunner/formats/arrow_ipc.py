@@ -41,6 +41,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".arrow"
+    magic = _FILE_MAGIC
     seam = b"\0ARROW1ARROW1\0\0"
     description = "Arrow IPC files and streams"
 

@@ -7,7 +7,16 @@ from typing import Any, BinaryIO, ClassVar
 
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.encoding import HEAD_BYTES
-from jobrunner.formats.inputs import ByteRange, NoRows, ReadContext, RecordReader, SeekingFormat, refuse_files, rows_of
+from jobrunner.formats.inputs import (
+    ByteRange,
+    NoRows,
+    ReadContext,
+    RecordReader,
+    SeekingFormat,
+    refuse_files,
+    rows_of,
+    sample_of,
+)
 from jobrunner.formats.lazy import arrow, np, pa
 from jobrunner.formats.markers import find_marker
 from jobrunner.ids import RecordPosition
@@ -15,10 +24,11 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.blobs import is_blob_name
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.partition_columns import file_column_types, file_columns
-from jobrunner.storage.urls import shown_url
+from jobrunner.storage.urls import is_local, shown_url
 
 BATCH_ROWS = 1 << 17
 _LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
+_TAIL_BYTES = 8
 
 
 class ColumnFormat(SeekingFormat):
@@ -27,6 +37,7 @@ class ColumnFormat(SeekingFormat):
     __slots__ = ()
     has_large_blocks: ClassVar[bool] = True
     head_bytes: ClassVar[int] = HEAD_BYTES
+    magic: ClassVar[bytes] = b""  # Among the last bytes of a complete file.
     seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
     columns: tuple[str, ...]
     nanoseconds: str
@@ -50,7 +61,25 @@ class ColumnFormat(SeekingFormat):
             f"{file.url} holds several files" for file in files if is_blob_name(file.url) and self._has_seam(file)
         ]
         refuse_files(joined, "one file in a pipe, because only the last footer would be read; pass the files by name")
+        allowed = f"complete {self.description}{' with the requested columns' if self.columns else ''}"
+        refuse_files(list(self._footer_problems(files, context)), allowed)
         return whole
+
+    def _footer_problems(self, files: Sequence[InputFile], context: ReadContext) -> Iterator[str]:
+        """Parse the footers of local files that look truncated, and the first one if it must have `columns`."""
+        for number, file in enumerate(sample_of([file for file in files if file.bytes])):
+            must_parse = bool(self.columns) and not number
+            if must_parse or is_local(file.url):
+                try:
+                    with open_input(file.url) as stream:
+                        stream.seek(max(0, file.bytes - _TAIL_BYTES))
+                        if must_parse or self.magic not in stream.read(_TAIL_BYTES):
+                            stream.seek(0)
+                            list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
+                except BadInput as error:
+                    yield error.message
+                except OSError:  # Workers may have permissions that this client lacks.
+                    continue
 
     def _has_seam(self, file: InputFile) -> bool:
         """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""

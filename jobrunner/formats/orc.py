@@ -47,6 +47,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
     uncertain_times: Literal["fail", "read"] = "fail"
 
+    magic = b"ORC"
     seam = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")

@@ -42,6 +42,7 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".parquet"
+    magic = b"PAR1"
     seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
     description = "Parquet files"
     preload = ("pyarrow.parquet",)

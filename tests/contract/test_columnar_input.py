@@ -32,7 +32,7 @@ def encoded(format: str, text: str | bytes) -> bytes:
     return bytes(sink.getvalue())
 
 
-def submit(format: str, url: Any, output: Path) -> None:
+def submit(format: Any, url: Any, output: Path) -> None:
     job = jr.Job(map=lambda row: [row], input_format=format, output_format="jsonl")
     prepare(job, make_request(job, input=url, output=output), Settings(), slots=lambda: 1)
 
@@ -59,6 +59,22 @@ def test_concatenated_files_fail_the_task(format: str, texts: tuple[str, ...], t
 def test_file_may_store_concatenated_files_as_a_value(format: str, tmp_path: Path) -> None:
     (path := tmp_path / "archive").write_bytes(encoded(format, value := bytes(100) + 2 * encoded(format, "a")))
     assert read_file(input_format(format), path) == [{"text": value}]
+
+
+def test_truncated_file_is_refused(format: str, tmp_path: Path) -> None:
+    (directory := tmp_path / "in").mkdir()
+    (directory / "1").write_bytes(encoded(format, "a"))
+    (directory / "2").write_bytes(encoded(format, "b")[:-20])
+    with pytest.raises(jr.SpecError, match=r"^input: [^;]*in/2: invalid"):
+        submit(format, directory, tmp_path / "out")
+
+
+def test_misspelled_column_is_refused(format: str, tmp_path: Path) -> None:
+    (path := tmp_path / "table").write_bytes(encoded(format, "a"))
+    kind: Any = type(input_format(format))
+    submit(kind(columns=("text",)), path, tmp_path / "out")
+    with pytest.raises(jr.SpecError, match=r"has no column txet \(it has text\)"):
+        submit(kind(columns=("txet",)), path, tmp_path / "out")
 
 
 def test_file_of_another_format_is_refused(format: str, tmp_path: Path) -> None:
