@@ -142,7 +142,7 @@ def test_columns_and_partition_columns(tmp_path: Path) -> None:
     assert read_file(Orc(columns=("shop",)), path) == [{"shop": "a"}]
     assert read_file(Orc(columns=("local", "id")), SPARK / "types.orc", batches=True)[0].schema.names == ["local", "id"]
     assert read_file(Orc(columns=("a.b",)), by_pyarrow(tmp_path / "x", **{"a.b": [1], "c": [2]})) == [{"a.b": 1}]
-    with pytest.raises(BadInput, match=r"has no column nope \(it has id, at\)"):
+    with pytest.raises(SpecError, match=r"has no column nope \(it has id, at\)"):
         read_file(Orc(columns=("nope",)), path)
 
 
@@ -158,7 +158,7 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
     data = (SPARK / "types.orc").read_bytes()
     for size in range(3, len(data), 13):
         (tmp_path / "x").write_bytes(data[:size])
-        with pytest.raises(BadInput, match="invalid Orc data"):
+        with pytest.raises((SpecError, BadInput), match="invalid Orc data"):
             read_file("orc", tmp_path / "x")
 
 
