@@ -168,7 +168,9 @@ class Output(msgspec.Struct, frozen=True):
             names = ("key", "value") if columns is None else columns
             return pyarrow.dataset.dataset(pyarrow.table({name: pyarrow.array([], "string") for name in names}))
         filesystem, root = open_filesystem(self.url if not is_local(self.url) else f"file://{self.url}")
-        if compression_of(parts[0].name) and not self.path(parts[0]).endswith(".gz"):
+        if compression_of(parts[0].name) == "snappy":
+            raise SpecError(f"{shown_url(self.url)}: Arrow cannot read Hadoop's Snappy files; use lines()")
+        if compression_of(parts[0].name) and not self.path(parts[0]).endswith((".gz", ".bz2")):
             filesystem = _decompressing(filesystem, parts[0].name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": None, "filesystem": filesystem, **options}
@@ -255,7 +257,7 @@ def _check_kept_files(output: str, manifest: Manifest) -> None:
 def _decompressing(filesystem: Any, name: str) -> Any:
     """Wrap a filesystem to decompress files with the codec of the part `name`. Each part is read into memory.
 
-    Arrow detects compression only from a .gz suffix, which hidden names lack.
+    Arrow detects compression only from a .gz or .bz2 suffix, which hidden names lack.
     """
     import pyarrow.fs
 

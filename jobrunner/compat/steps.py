@@ -26,7 +26,10 @@ from jobrunner.storage.urls import shown_url
 
 _NEVER_MS = 1 << 40
 _HADOOP_CLASS = re.compile(r"(?:org\.apache\.hadoop\.(?:[a-z]+\.)+)?([A-Z][\w$]*)")
-_CODECS = {"GzipCodec": "gzip", "ZStandardCodec": "zstd"}
+_CODECS = {
+    "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
+    "SnappyCodec": "snappy", "ZStandardCodec": "zstd",
+}  # fmt: skip
 _COMPRESS = "mapreduce.output.fileoutputformat.compress"
 INPUT_FORMATS = (
     "TextInputFormat", "KeyValueTextInputFormat", "NLineInputFormat", "CombineTextInputFormat",

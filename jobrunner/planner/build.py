@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, manifest_entry, output_format
+from jobrunner.formats.text import HadoopText, Lines, Text
 from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.protocol.client import (
@@ -191,7 +192,8 @@ _SPECULATIVE_MIN = 10
 _LOGGED_SHARE = 16
 _NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side stage.
 _LABEL_CHARS_MAX = 500
-_COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst"}
+_COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
+_HADOOP_CODECS = ("bz2", "deflate", "snappy")
 
 
 class BuiltJob(msgspec.Struct, frozen=True):
@@ -394,6 +396,9 @@ def build_plan(
 
 def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
     """Build the output plan. `compression` applies only to line-based formats."""
+    if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
+        allowed = "gzip or zstd, which programs that read tables understand"
+        raise SpecError(f"output.compression: found {compression} with {type(format).__name__}, allowed: {allowed}")
     extension = format.extension + (_COMPRESSED[compression] if format.is_text else "")
     return OutputPlan(
         target.url,

@@ -288,8 +288,8 @@ class OutputSection(Section, frozen=True):
         about("preferred committer: auto (the store's best), manifest (leave files in place), or a plugin's name"),
     ] = "auto"
     compression: Annotated[
-        Literal["none", "gzip", "zstd"],
-        about("compression of line-based output (text, csv, jsonl); adds the suffix .gz or .zst"),
+        Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"],
+        about("compression of line-based output, which adds a suffix; csv and jsonl allow only gzip and zstd"),
     ] = "none"
     regroup_bytes: Annotated[
         int,

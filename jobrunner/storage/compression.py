@@ -17,6 +17,7 @@ import lzma
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, BinaryIO, cast
 
 import pyarrow as pa
@@ -36,6 +37,7 @@ except ImportError:  # No wheel is available for this platform.
 DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
 MEMBER_BYTES = 1 << 20
 _READ_ALL_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
+_HADOOP_BLOCK_BYTES = 1 << 17  # Hadoop's default buffer of 256 KiB must also hold a chunk that has grown.
 _LENGTH = struct.Struct(">I")
 _PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
 
@@ -143,14 +145,31 @@ class _BlockFile(io.RawIOBase):
         return count
 
 
+def _compress_snappy(data: bytes) -> bytes:
+    """Return Hadoop's blocks, each with one chunk."""
+    codec, blocks = pa.Codec("snappy"), list[bytes]()
+    for start in range(0, len(data), _HADOOP_BLOCK_BYTES):
+        chunk = codec.compress(block := data[start : start + _HADOOP_BLOCK_BYTES], asbytes=True)
+        blocks += _LENGTH.pack(len(block)), _LENGTH.pack(len(chunk)), chunk
+    return b"".join(blocks)
+
+
+_COMPRESS: dict[str, Callable[[bytes], bytes]] = {
+    "bz2": bz2.compress,
+    "deflate": zlib.compress,
+    "snappy": _compress_snappy,
+}
+
+
 class CompressingWriter:
     """A writer that compresses into `file`. Close the writer before the file."""
 
     def __init__(self, file: BinaryIO, kind: str) -> None:
         self._file = file
-        self._codec = pa.Codec(kind)
+        self._compress = _COMPRESS.get(kind) or partial(pa.Codec(kind).compress, asbytes=True)
         self._held: list[bytes] = []
         self._size = 0
+        self._has_member = False  # Without one, even an empty file would count as truncated.
 
     def write(self, data: Any) -> int:
         self._held.append(bytes(data))
@@ -164,8 +183,9 @@ class CompressingWriter:
 
     def _write_member(self) -> None:
         held, self._held, self._size = b"".join(self._held), [], 0
-        if held:
-            self._file.write(self._codec.compress(held, asbytes=True))
+        if held or not self._has_member:
+            self._file.write(self._compress(held))
+            self._has_member = True
 
 
 class _HadoopBlocks:

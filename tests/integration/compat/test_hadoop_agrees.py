@@ -207,6 +207,26 @@ def test_hadoop_reads_sequence_file_output(cluster: LocalCluster, tmp_path: Path
     assert (tmp_path / "text/part-00000").read_text() == "b=1\t2\nnaïve=\t\n"
 
 
+@pytest.mark.extended
+def test_hadoop_reads_compressed_output(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The parts have several members, data that does not compress well, or no data."""
+    rng, lines = random.Random(0), []
+    (tmp_path / "in").write_text(text := "".join(sorted(f"k\t{rng.randbytes(500).hex()}\n" for _ in range(2_500))))
+    codecs = {"Default": ".deflate", "BZip2": ".bz2", "Snappy": ".snappy", "Gzip": ".gz"}
+    for codec, suffix in codecs.items():
+        options = f"-D mapred.output.compress=true -D mapred.output.compression.codec={codec}Codec -numReduceTasks 2"
+        with SideFiles() as files:
+            job = streaming_job(
+                CommandLine.parse([*options.split(), "-input", str(tmp_path / "in"), "-mapper", "cat"]), files
+            )
+        assert sorted(cluster.client.submit(job, output=tmp_path / codec).wait().results()) == text.splitlines()
+        assert sorted(path.name for path in tmp_path.glob(f"{codec}/part-*")) == [f"part-0000{n}{suffix}" for n in "01"]
+        lines.append(["-input", codec, "-output", f"{codec}-text", "-mapper", "cat"])
+    assert hadoop.run_streaming(lines, tmp_path) == [0] * len(codecs)
+    for codec in codecs:
+        assert sorted((tmp_path / f"{codec}-text/part-00000").read_text().splitlines()) == text.splitlines(), codec
+
+
 SEEDS = range(int(os.environ.get("JOBRUNNER_SEED", "10")), int(os.environ.get("JOBRUNNER_SEED", "10")) + 40)
 SUITES = {
     "some": {name: FIXED[name] for name in IN_CI} | {f"seed {seed}": generated(seed) for seed in range(4)},

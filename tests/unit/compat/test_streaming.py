@@ -93,7 +93,7 @@ def test_failure_names_the_program(options: str, message: str) -> None:
         ("-mapper cat -D mapreduce.map.failures.maxpercent=5", "maxpercent"),
         ("-mapper cat -D mapreduce.map.skip.maxrecords=1", "skip"),
         ("-mapper cat -D mapreduce.input.linerecordreader.line.maxlength=9", "maxlength"),
-        ("-mapper cat -D mapred.output.compress=true", "DefaultCodec"),
+        ("-mapper cat -D mapred.output.compress=true -D mapred.output.compression.codec=Lz4Codec", "Lz4Codec"),
         ("-mapper cat -D home=/user/${user.name}", "user.name"),
         ("-mapper cat -D a=${env.HOME} -D b=${a}", "env.HOME"),
         (f"-mapper cat {COMPARATOR} -D mapred.text.key.comparator.options=-k1,1g", "-k1,1g"),
