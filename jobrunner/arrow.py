@@ -171,7 +171,9 @@ def in_microseconds(kind: Any) -> Any:
         if pa.types.is_fixed_size_list(kind):
             return pa.list_(field, kind.list_size)
         return pa.large_list(field) if pa.types.is_large_list(kind) else pa.list_(field)
-    return in_microseconds(kind.value_type) if pa.types.is_dictionary(kind) else kind
+    if pa.types.is_dictionary(kind) and not str(kind.value_type).endswith("_view"):  # Arrow cannot decode views.
+        return in_microseconds(kind.value_type)
+    return kind
 
 
 def numbers_of(column: Any) -> Any:

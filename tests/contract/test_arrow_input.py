@@ -43,6 +43,13 @@ def test_columns_of_polars_file(tmp_path: Path, method: str) -> None:
     assert read_file("arrow", path, batches=True)[0].schema.names == ["a", "b", "c", "day"]
 
 
+def test_categories_of_polars_file(tmp_path: Path) -> None:
+    rows = [{"a": "x", "b": "y", "c": ["x"]}, {"a": None, "b": "y", "c": []}]
+    types: Any = {"a": polars.Categorical, "b": polars.Enum(["y"]), "c": polars.List(polars.Categorical)}
+    polars.DataFrame(rows, types).write_ipc(tmp_path / "x")
+    assert read_file("arrow", tmp_path / "x") == read_file(Arrow(nanoseconds="drop"), tmp_path / "x") == rows
+
+
 def test_nanoseconds_are_refused_or_dropped(tmp_path: Path) -> None:
     path = write(tmp_path / "x", pa.ipc.new_file, pa.table({"at": pa.array([1_001], pa.timestamp("ns"))}))
     with pytest.raises(BadInput, match=r"Arrow\(nanoseconds='drop'\)"):
