@@ -138,7 +138,7 @@ class ColumnarReader(RecordReader):
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
         try:
             yield from map(self._dropped, filter(len, self._read(rows)))
-        except (pa.ArrowException, OSError) as error:
+        except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
             if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno is not None):
                 raise  # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.
             raise self._invalid(error) from error

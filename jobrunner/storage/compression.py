@@ -151,7 +151,7 @@ def _compress_snappy(data: bytes) -> bytes:
     for start in range(0, len(data), _HADOOP_BLOCK_BYTES):
         chunk = codec.compress(block := data[start : start + _HADOOP_BLOCK_BYTES], asbytes=True)
         blocks += _LENGTH.pack(len(block)), _LENGTH.pack(len(chunk)), chunk
-    return b"".join(blocks)
+    return b"".join(blocks) or _LENGTH.pack(0)
 
 
 _COMPRESS: dict[str, Callable[[bytes], bytes]] = {

@@ -77,6 +77,13 @@ def test_misspelled_column_is_refused(format: str, tmp_path: Path) -> None:
         submit(kind(columns=("txet",)), path, tmp_path / "out")
 
 
+def test_corrupt_column_name_is_refused(format: str, tmp_path: Path) -> None:
+    (path := tmp_path / "table").write_bytes(encoded(format, "a").replace(b"text", b"te\xff\xff"))
+    kind: Any = type(input_format(format))
+    with pytest.raises(jr.SpecError, match="table: "):
+        submit(kind(columns=("text",)), path, tmp_path / "out")
+
+
 def test_file_of_another_format_is_refused(format: str, tmp_path: Path) -> None:
     (tmp_path / "in").mkdir()
     (tmp_path / "in/data").write_bytes(encoded(format, "a"))
