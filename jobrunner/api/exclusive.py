@@ -4,15 +4,26 @@ The current task, the registered classes, the random number generators and the w
 An inline run or an input sample changes them, and also the globals that another submission would pickle.
 """
 
+import logging
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_lock = threading.RLock()
+logger = logging.getLogger(__name__)
+
+_QUIET_S = 10.0
+_locks: "dict[int, threading.RLock]" = {}  # By pid, because a fork lacks the thread that may hold its parent's lock.
 
 
 @contextmanager
 def exclusive() -> Iterator[None]:
     """Wait until no other thread is in such a block. It is reentrant, and can be used as a decorator."""
-    with _lock:
+    lock = _locks.setdefault(os.getpid(), threading.RLock())
+    if not lock.acquire(timeout=_QUIET_S):
+        logger.warning("waiting for another thread of this process, which is planning a job or running one inline")
+        lock.acquire()
+    try:
         yield
+    finally:
+        lock.release()

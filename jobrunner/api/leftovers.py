@@ -4,6 +4,7 @@ import logging
 import shlex
 from collections.abc import Callable, Container
 
+from jobrunner.api.exclusive import exclusive
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.recovery import Leftover, OutputLocation
@@ -20,6 +21,7 @@ logger = logging.getLogger(__name__)
 _NAMED_MAX = 5
 
 
+@exclusive()
 def clean_up_leftovers(
     url: str,
     job: JobId,

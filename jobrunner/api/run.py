@@ -17,6 +17,7 @@ import msgspec
 
 from jobrunner.api.client import Client
 from jobrunner.api.definition import JobDefinition
+from jobrunner.api.exclusive import exclusive
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, add_resume_note, result_for_python
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
@@ -74,13 +75,14 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
             end = run_embedded(on_ray, built, notebook_progress())
         return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
-    launcher = prefork_embedded()
-    try:
-        settings = resolve_settings(launch["settings"])
-        request = make_request(job, **options)
-    except BaseException:
-        launcher.discard()
-        raise
+    with exclusive():  # The workers inherit the working directory.
+        launcher = prefork_embedded()
+        try:
+            settings = resolve_settings(launch["settings"])
+            request = make_request(job, **options)
+        except BaseException:
+            launcher.discard()
+            raise
     workers = launch["workers"]
     slots = default_slots(settings, workers=workers, slots=launch["slots"])
     with launcher.start(settings, masters=launch["masters"], workers=workers, slots=slots) as cluster:

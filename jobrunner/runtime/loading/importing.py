@@ -34,7 +34,7 @@ from jobrunner.runtime.random_numbers import importing_in_task
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
-_parsing = threading.Lock()
+_parsing: "dict[int, threading.Lock]" = {}  # By pid, because a fork lacks the thread that may hold its parent's lock.
 
 
 def is_installed(file: str) -> bool:
@@ -224,7 +224,7 @@ def _may_change_files(statement: ast.stmt) -> bool:
 
 def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
     """Like `ast.parse`, which in Python 3.11.5 to 3.11.7 fails if a finalizer lets another thread parse meanwhile."""
-    with _parsing:
+    with _parsing.setdefault(os.getpid(), threading.Lock()):
         was_enabled = gc.isenabled()
         gc.disable()
         try:

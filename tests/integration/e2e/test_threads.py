@@ -1,7 +1,9 @@
 """Jobs that one program submits or runs from several threads at once."""
 
 import gc
+import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -75,8 +77,25 @@ def test_submissions_to_a_cluster(tmp_path: Path) -> None:
         in_threads(check)
 
 
-def test_jobs_on_embedded_clusters() -> None:
-    in_threads(lambda number: check_dataset(number, slots=1))
+def test_embedded_clusters_beside_inline_runs(tmp_path: Path) -> None:
+    """Their workers must not inherit the temporary directory of an inline run's side files."""
+    home, is_done = os.getcwd(), threading.Event()
+
+    def run_inline_jobs() -> None:
+        job = sampled_job(0, tmp_path)
+        while not is_done.wait(0.001):
+            run_inline(job, "ba")
+
+    def check(number: int) -> None:
+        assert jr.from_items([number]).map(lambda _: os.getcwd()).collect(slots=1, masters=1) == [home]
+
+    with ThreadPoolExecutor(1) as pool:
+        inline = pool.submit(run_inline_jobs)
+        try:
+            in_threads(check)
+        finally:
+            is_done.set()
+        inline.result()
 
 
 def test_inline_runs(tmp_path: Path) -> None:
