@@ -38,9 +38,18 @@ def file_version(path: str) -> str:
         if not stat.S_ISREG(status.st_mode):
             return "special"
         if status.st_size > _HASHED_BYTES_MAX:
-            return f"{status.st_size} {status.st_mtime_ns}"
+            return f"{status.st_size} {status.st_mtime_ns}{_log_version(path)}"
         with io.FileIO(path) as file:
-            return hashlib.sha256(file.read()).hexdigest()[:24]
+            return hashlib.sha256(file.read()).hexdigest()[:24] + _log_version(path)
+    return ""
+
+
+def _log_version(path: str) -> str:
+    """Describe the write-ahead log of SQLite or DuckDB, which has changes that the database file still lacks."""
+    for suffix in ("-wal", ".wal"):
+        with contextlib.suppress(OSError):
+            if (status := os.stat(path + suffix)).st_size:
+                return f" {status.st_size} {status.st_mtime_ns}"
     return ""
 
 

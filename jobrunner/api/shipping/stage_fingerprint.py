@@ -40,7 +40,7 @@ from jobrunner.runtime.loading.process_settings import LOOKUPS, looked_up, read_
 from jobrunner.runtime.loading.restore import Place
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
-_TEXTS_MAX, _TEXT_CHARS_MAX = 500, 2_000  # Larger collections and longer strings are not searched for file names.
+_TEXTS_MAX, _TEXT_CHARS_MAX = 500, 20_000  # Larger collections and longer strings are not searched for file names.
 _WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
 _ALWAYS_USED = frozenset({"codecs", "_codecs", "copyreg"})  # Python itself reads their registries.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
@@ -100,7 +100,7 @@ class JobFingerprinter:
 
     def named_files(self, code: CodeFingerprint, params: dict[str, str]) -> tuple[str, ...]:
         """Return the data files that the functions name, directly or through a parameter that they name."""
-        homes = {os.path.dirname(module.file) for module in self.bundle.modules}
+        homes = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
         values = (value[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
         return named_files({*code.texts, *values}, homes)
 
@@ -473,7 +473,9 @@ class _StageSnapshot(JobSnapshot):
             self._doubts.append("the code imports modules by computed names")
         variables = self._variables()
         parts["the environment variables that the code reads"] = digest(variables)
-        texts = frozenset(self._texts if may_read_unseen(self._packages) else ())
+        documented = (*self._functions.values(), *self.classes)
+        docstrings = {one.__doc__ for one in documented if isinstance(one.__doc__, str)}
+        texts = frozenset(self._texts - docstrings if may_read_unseen(self._packages, self.names) else ())
         return CodeFingerprint(parts, self._doubts, variables, "attempt_id" in self.names, texts)
 
     def _is_created_by_import(self, place: Place) -> bool:

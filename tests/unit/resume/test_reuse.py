@@ -185,9 +185,10 @@ def test_file_that_a_function_opens_is_compared(project: Project, use: str) -> N
 
 
 def write_lookup_tables(number: int) -> None:
-    os.makedirs("my data", exist_ok=True)
+    os.makedirs("my data/more", exist_ok=True)
     pq.write_table(pa.table({"n": [number]}), "my data/n.parquet")
-    Path("n.txt").write_text(str(number))
+    for name in ("n.txt", "my data/more/m.txt"):
+        Path(name).write_text(str(number))
     with closing(sqlite3.connect("n.db")) as database:
         database.execute(f"pragma user_version = {number}")
 
@@ -204,7 +205,9 @@ def write_lookup_tables(number: int) -> None:
             "import sqlite3",
             "sqlite3.connect('file:n.db', uri=True).execute('pragma user_version').fetchone()[0]",
         ),
+        ("import numpy", "numpy.loadtxt(os.path.join('my data', 'more', 'm.txt'))"),
         ("import subprocess", "subprocess.getoutput('cat n.txt | head -1')"),
+        ("", "os.popen('cat n.txt').read()"),
     ],
 )
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
@@ -218,12 +221,26 @@ def test_data_file_that_a_library_reads_is_compared(project: Project, setup: str
     assert outcome.reused == NO_MAPS and "map the file '" in rejections(outcome)
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_change_that_is_only_in_the_write_ahead_log_counts(project: Project) -> None:
+    use = "sqlite3.connect('n.db').execute('pragma user_version').fetchone()[0]"
+    with closing(sqlite3.connect("n.db")) as writer:
+        writer.executescript("pragma journal_mode = wal; pragma user_version = 1")
+        fail_in_reduce(project, "int(number)", use, "import random", "import sqlite3")
+        assert project.resume().reused == ALL_MAPS
+        writer.execute("pragma user_version = 2")
+        assert project.resume().reused == NO_MAPS
+
+
 def test_named_data_file_does_not_count_for_its_writers_or_for_other_stages(project: Project) -> None:
     write_lookup_tables(1)
     project.write("calls.txt", "")
     log = "with open(os.path.abspath('calls.txt'), 'a') as file: print(numpy.pi, file=file)\n    yield key, int"
     lookup = "yield key, int(numpy.loadtxt('n.txt')) * lsit"
-    fail_in_reduce(project, "import random", "import numpy", "yield key, int", log, "yield key, lsit", lookup)
+    docstring = "def parse(line):", "def parse(line):\n    'Unlike total, it does not read n.txt'"
+    fail_in_reduce(
+        project, "import random", "import numpy", "yield key, int", log, "yield key, lsit", lookup, *docstring
+    )
     write_lookup_tables(2)
     assert project.resume().reused == ALL_MAPS
 
