@@ -106,7 +106,7 @@ def test_recursive_schema_and_partition_columns(tmp_path: Path) -> None:
     path = write(tmp_path / "day=1/x", {"n": "int", "next": ["null", "Row"]}, [row])
     assert read_file("avro", path) == [row | {"day": "1"}]
     assert read_file(Avro(columns=("day", "n")), path) == [{"day": "1", "n": 1}]
-    with pytest.raises(BadInput, match="has no column m"):
+    with pytest.raises(SpecError, match="has no column m"):
         read_file(Avro(columns=("m",)), path)
 
 
