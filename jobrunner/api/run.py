@@ -77,12 +77,12 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
     with exclusive():  # The workers inherit the working directory.
         launcher = prefork_embedded()
-        try:
-            settings = resolve_settings(launch["settings"])
-            request = make_request(job, **options)
-        except BaseException:
-            launcher.discard()
-            raise
+    try:
+        settings = resolve_settings(launch["settings"])
+        request = make_request(job, **options)
+    except BaseException:
+        launcher.discard()
+        raise
     workers = launch["workers"]
     slots = default_slots(settings, workers=workers, slots=launch["slots"])
     with launcher.start(settings, masters=launch["masters"], workers=workers, slots=slots) as cluster:
