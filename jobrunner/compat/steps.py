@@ -20,16 +20,13 @@ from jobrunner.compat.tasks import Combiner, Output, Pipeline, Shuffle, next_ste
 from jobrunner.compat.workspace import Filter, TaskSetup
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.formats.sequence import SequenceFile
+from jobrunner.formats.sequence import CODECS, SequenceFile
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 
 _NEVER_MS = 1 << 40
 _HADOOP_CLASS = re.compile(r"(?:org\.apache\.hadoop\.(?:[a-z]+\.)+)?([A-Z][\w$]*)")
-_CODECS = {
-    "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
-    "SnappyCodec": "snappy", "ZStandardCodec": "zstd",
-}  # fmt: skip
+_OUTPUT_CODECS = {name: kind for name, kind in CODECS.items() if name != "Lz4Codec"}  # It can only be read.
 _COMPRESS = "mapreduce.output.fileoutputformat.compress"
 INPUT_FORMATS = (
     "TextInputFormat", "KeyValueTextInputFormat", "NLineInputFormat", "CombineTextInputFormat",
@@ -229,7 +226,8 @@ def build_job(
         graph.write(last, format="hadoop")
         if steps[-1].properties.flag(_COMPRESS, False):
             codec = steps[-1].properties.text(f"{_COMPRESS}.codec", "DefaultCodec")
-            settings["output.compression"] = _CODECS[choose_class(f"{_COMPRESS}.codec", codec, tuple(_CODECS))]
+            codec = choose_class(f"{_COMPRESS}.codec", codec, tuple(_OUTPUT_CODECS))
+            settings["output.compression"] = _OUTPUT_CODECS[codec]
     for step in steps:
         step.properties.require("fs.defaultFS", "file:///", "local")
         for column in ("map.output.key", "map.output.value", "job.output.key", "job.output.value"):

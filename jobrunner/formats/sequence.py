@@ -38,7 +38,7 @@ _ESCAPE = b"\xff\xff\xff\xff"
 _MARK_BYTES = 16
 _RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
 _BLOCK_BYTES = 1 << 20  # Of the records in a block that is written, as in Hadoop.
-_CODECS = {
+CODECS = {
     "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
     "SnappyCodec": "snappy", "Lz4Codec": "lz4_hadoop", "ZStandardCodec": "zstd",
 }  # fmt: skip
@@ -78,7 +78,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
             header = read_header(io.BytesIO(head))
         except (EOFError, ValueError, struct.error) as error:
             raise ValueError(f"not a SequenceFile: {error}") from error
-        for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, _CODECS)):
+        for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, CODECS)):
             if name and name not in allowed:
                 raise ValueError(f"a SequenceFile with {name}; supported: {', '.join(allowed)}")
 
@@ -155,9 +155,9 @@ class SequenceReader(RecordReader):
     def _unpacker(self, header: SequenceHeader) -> Callable[[bytes], bytes]:
         if not header.codec:
             return bytes
-        if header.codec not in _CODECS:
-            raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(_CODECS)}")
-        kind, url = _CODECS[header.codec], self.url
+        if header.codec not in CODECS:
+            raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(CODECS)}")
+        kind, url = CODECS[header.codec], self.url
         return lambda data: compression.DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
 
     def take(self, file: BinaryIO, size: int) -> bytes:
