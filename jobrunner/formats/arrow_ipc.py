@@ -99,7 +99,7 @@ class ArrowReader(ColumnarReader):
             if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
                 raise self._invalid("the stream is truncated, or its writer was not closed")
         names = self._open(is_file, None).schema.names
-        if is_file:
+        if is_file and not self._range.start:
             self._check_single(self._described_bytes())
         columns = self._options.select(self.file, names)
         source = self._open(is_file, [at for at, name in enumerate(names) if name in (columns or ())])

@@ -69,7 +69,7 @@ class ColumnFormat(SeekingFormat):
         """Parse the footers of local files that look truncated, and the first one if it must have `columns`."""
         for number, file in enumerate(sample_of([file for file in files if file.bytes])):
             must_parse = bool(self.columns) and not number
-            if must_parse or is_local(file.url):
+            if must_parse or (self.magic and is_local(file.url)):
                 try:
                     with open_input(file.url) as stream:
                         stream.seek(max(0, file.bytes - _TAIL_BYTES))
@@ -130,8 +130,9 @@ class ColumnarReader(RecordReader):
         """Raise BadInput for concatenated files, given a lower bound on the size of the file that the footer describes.
 
         Any other file precedes that one, so it ends within the remaining bytes. Normally there are few or none.
+        Only the reader of the first byte range needs to call this.
         """
-        end = 0 if self._range.start else self.file.bytes - described_bytes
+        end = self.file.bytes - described_bytes
         if find_marker(self._stream, self._options.seam, start=0, end=end) is not None:
             raise self._bad("holds several concatenated files, of which only one would be read; pass the originals")
 

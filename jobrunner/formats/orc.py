@@ -85,7 +85,8 @@ class OrcReader(ColumnarReader):
             raise self._bad(f"ORC: {error}; write the file again without that option") from error
         except (ValueError, IndexError, TypeError) as error:
             raise self._invalid(f"the file is truncated or corrupt: {error}") from error
-        self._check_single(footer.described_bytes)
+        if not self._range.start:
+            self._check_single(footer.described_bytes)
         source = ORCFile(self._stream)
         names = source.schema.names
         selected = self._options.select(self.file, names)

@@ -132,7 +132,8 @@ class ParquetReader(ColumnarReader):
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         source = pq.ParquetFile(self._stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
-        self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
+        if not self._range.start:
+            self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
         columns = self._options.select(self.file, source.schema_arrow.names)
         calendar = ParquetCalendar(source)
         for number in range(source.metadata.num_row_groups):

@@ -25,7 +25,7 @@ def may_read_unseen(packages: Iterable[str], names: Collection[str]) -> bool:
     """Return whether code that uses these top-level modules and these names may read a file without `open`."""
     if "popen" in names or "system" in names:  # Of the module os.
         return True
-    return any(name in _READERS or name not in {"jobrunner", ""} | sys.stdlib_module_names for name in packages)
+    return any(name in _READERS or name not in sys.stdlib_module_names for name in {*packages} - {"jobrunner", ""})
 
 
 def named_files(texts: Collection[str], homes: Collection[str]) -> tuple[str, ...]:
