@@ -14,6 +14,8 @@ import pytest
 
 from jobrunner import Orc
 from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.inputs import ByteRange, ReadContext, open_range
+from jobrunner.storage.filesystem import stat_input
 from jobrunner.testing import check_input_format
 from tests.support.format_io import read_file, records_by_range
 
@@ -158,8 +160,8 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
     data = (SPARK / "types.orc").read_bytes()
     for size in range(3, len(data), 13):
         (tmp_path / "x").write_bytes(data[:size])
-        with pytest.raises((SpecError, BadInput), match="invalid Orc data"):
-            read_file("orc", tmp_path / "x")
+        with pytest.raises(BadInput, match="invalid Orc data"):  # As a task reads it, without the submitter's check.
+            list(open_range(Orc(), ByteRange(stat_input(str(tmp_path / "x")), 0, size, ReadContext())))
 
 
 @pytest.mark.parametrize("options", [{"columns": "id"}, {"nanoseconds": "round"}, {"uncertain_times": True}])
