@@ -24,7 +24,8 @@ from jobrunner.rpc.peers import PeerLinks
 
 logger = logging.getLogger(__name__)
 
-_MEMBER_S = 0.5
+PROBE_S = 3.0  # Timeout of a query to another master. Allows for a busy host, or a TLS handshake across continents.
+_KNOWN_DOWN_S = 0.5  # A master that is already down delays each status request by only this much.
 _MEMBER_BYTES_MAX = 65_536
 
 
@@ -63,6 +64,7 @@ class Roster:
         self._belonged = False  # True if this master has been a member at any time since it started.
         self._unknown_peers: dict[MemberId, tuple[str, int]] = {}  # Address, and number of connections.
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
+        self._probes: dict[MemberId, asyncio.Task[MasterInfo]] = {}  # Status requests in flight.
 
     def on_members(self, members: Members) -> None:
         """Adopt the membership from the log."""
@@ -138,18 +140,35 @@ class Roster:
         found = await asyncio.gather(*(self._info_of(member, own) for member in members))
         return sorted(found, key=lambda info: (info.id, info.member))
 
+    async def close(self) -> None:
+        for probe in self._probes.values():
+            probe.cancel()
+        await asyncio.gather(*self._probes.values(), return_exceptions=True)
+
     async def _info_of(self, member: MemberId, own: MasterInfo) -> MasterInfo:
+        """Query a master. The probe outlives an impatient caller, so even a slow master is seen to recover."""
         if member == self._config.member:
             return own
-        peer = self.peers[member]
+        probe = self._probes.get(member)
+        if probe is None:
+            probe = self._probes[member] = asyncio.create_task(self._probe(member, self.peers[member]))
+        known = self._infos.get(member)
+        if known is not None and known.role == "down":
+            await asyncio.wait([probe], timeout=_KNOWN_DOWN_S)
+            return self._infos[member]
+        return await asyncio.shield(probe)
+
+    async def _probe(self, member: MemberId, peer: PeerAddress) -> MasterInfo:
+        known = self._infos.get(member)
+        info = MasterInfo(peer.master_id, member, peer.address, known.pid if known else None, "down", 0, 0, 0)
         try:
-            body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=_MEMBER_S)
-            info = msgspec.json.decode(body, type=MasterInfo)
-            if info.member == member:  # Otherwise a new master listens at the address of a lost one.
-                self._infos[member] = info
-                return info
+            body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=PROBE_S)
+            found = msgspec.json.decode(body, type=MasterInfo)
+            if found.member == member:  # Otherwise a new master listens at the address of a lost one.
+                info = found
         except (JobrunnerError, msgspec.MsgspecError, json.JSONDecodeError) as error:
             logger.debug("master %d: %s", peer.master_id, error)
-        known = self._infos.get(member)
-        pid = known.pid if known is not None else None
-        return MasterInfo(peer.master_id, member, peer.address, pid, "down", 0, 0, 0)
+        finally:
+            del self._probes[member]
+        self._infos[member] = info
+        return info

@@ -35,7 +35,7 @@ from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
 from jobrunner.master.group.bootstrap import PeerStatusHandler, check_no_lost_state
 from jobrunner.master.group.corruption_monitor import CorruptionMonitor
 from jobrunner.master.group.membership import GroupMembership
-from jobrunner.master.group.peers import Roster
+from jobrunner.master.group.peers import PROBE_S, Roster
 from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, Proposal
 from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
@@ -118,7 +118,6 @@ TICK_S = 0.05
 # A killed worker's process may remain visible briefly after its sockets close.
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
-_MEMBER_S = 0.5
 _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
@@ -204,7 +203,7 @@ class MasterServer:
         self._corruption = CorruptionMonitor(
             config.member, check_s=self.settings.raft.check_ms / 1000, propose=self.propose,
             members=self._voters,
-            fetch=lambda address, path, most: fetch(self._http, address, path, bytes_max=most, timeout_s=_MEMBER_S),
+            fetch=lambda address, path, most: fetch(self._http, address, path, bytes_max=most, timeout_s=PROBE_S),
         )  # fmt: skip
         self._server.add_get("/state-hash/{index}", self._corruption.handle)
         self._driver = Driver(
@@ -274,6 +273,7 @@ class MasterServer:
         await self._links.close()
         await self._web_handler.close()
         await self._server.stop()
+        await self._roster.close()
         await self._http.close()
 
     async def hand_over(self) -> None:

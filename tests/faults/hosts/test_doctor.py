@@ -106,7 +106,8 @@ def test_healthy_cluster_reports_no_problems(cluster: Deployment) -> None:
 def test_unreachable_worker_is_reported_once_with_fix(cluster: Deployment) -> None:
     cluster["d"].block_worker_port()
     done = cluster.jobrunner("doctor", check=False)
-    (line,) = done.stdout.splitlines()
+    line, *others = done.stdout.splitlines()
+    assert not others, done.stdout
     assert line.startswith("network: worker 0 on c and worker 2 on e cannot reach worker 1 on d")
     assert "port 7200" in line.partition("Fix:")[2]
     assert done.returncode == 1

@@ -6,7 +6,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
+from aiohttp import test_utils, web
 
 from jobrunner.consensus.core.interfaces import FollowerStatus, Members
 from jobrunner.consensus.core.messages import Member
@@ -15,8 +17,10 @@ from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
 from jobrunner.master.group.peers import Roster
+from jobrunner.protocol.client import MasterInfo
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
 from jobrunner.rpc.connection import Peer
+from jobrunner.rpc.dialing import HttpSession, new_session
 from jobrunner.spec.settings import RaftSection, Settings
 
 A, B, C, D = (MemberId(letter * 32) for letter in "abcd")
@@ -182,12 +186,12 @@ class FakeLinks:
         self.members = dict(members)
 
 
-def roster() -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
+def roster(http: HttpSession | None = None) -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
     links, told, removed = FakeLinks(), list[MasterList](), list[str]()
     made = Roster(
         config(),
         links,
-        None,
+        http,
         on_change=told.append,
         on_removed=lambda: removed.append("removed"),  # type: ignore[arg-type]
     )
@@ -217,6 +221,43 @@ def test_address_of_leader_missing_from_log_is_known() -> None:
     assert made.address_of(C) == ""
     made.opened(Peer("master", C, "master-2", "127.0.0.1:55555", "127.0.0.1:1002"))
     assert made.address_of(C) == "127.0.0.1:1002"
+
+
+def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each response takes longer than the leader waits for a master that it knows to be down."""
+    monkeypatch.setattr("jobrunner.master.group.peers.PROBE_S", 60.0)
+    monkeypatch.setattr("jobrunner.master.group.peers._KNOWN_DOWN_S", 0.001)
+    own = MasterInfo(0, A, "", 10, "leader", 1, 1, 1)
+
+    async def main() -> None:
+        statuses: asyncio.Queue[int] = asyncio.Queue()
+
+        async def respond(request: web.Request) -> web.Response:
+            info = MasterInfo(1, B, "", 11, "follower", 1, 1, 1)
+            return web.Response(status=await statuses.get(), body=msgspec.json.encode(info))
+
+        async def query(status: int | None = None) -> tuple[str, int | None]:
+            if status is not None:
+                asyncio.get_running_loop().call_later(0.05, statuses.put_nowait, status)
+            _, other = await made.infos(own)
+            return other.role, other.pid
+
+        app = web.Application()
+        app.router.add_get("/member", respond)
+        http = new_session("t")
+        made, *_ = roster(http)
+        async with asyncio.timeout(60), test_utils.TestServer(app) as server, http.client:
+            made.on_members(Members(1, True, (member(A, 0), Member(B, 1, f"127.0.0.1:{server.port}"))))
+            assert await query(200) == ("follower", 11)
+            assert await query(500) == ("down", 11)
+            assert await query() == ("down", 11)  # Does not wait for the response.
+            statuses.put_nowait(200)
+            while made._infos[B].role == "down":
+                await asyncio.sleep(0.005)
+            assert await query(200) == ("follower", 11)
+            await made.close()
+
+    asyncio.run(main())
 
 
 def test_uncommitted_change_is_not_announced() -> None:
