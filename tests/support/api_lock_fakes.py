@@ -1,5 +1,6 @@
 """In-memory masters for tests of the lock API."""
 
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +16,24 @@ from jobrunner.protocol.locks import OperationRequest
 from jobrunner.spec.settings import Settings
 from tests.support.master_invariants import check_state
 
-TTL = 1.0  # A busy machine may starve a test of CPU for nearly this long.
+TTL = 1.0
+
+
+class LeaseClock:
+    """A replacement for `lease_now` that skips stalls, so that a busy machine cannot make a lease expire.
+
+    It advances only when the client's background thread reads it, and by a limited step.
+    """
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self._read_at = time.monotonic()
+
+    def __call__(self) -> float:
+        if threading.current_thread() is not threading.main_thread():
+            before, self._read_at = self._read_at, time.monotonic()
+            self.now += min(self._read_at - before, TTL / 25)
+        return self.now
 
 
 class FakeMasters:

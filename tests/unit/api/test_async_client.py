@@ -14,11 +14,12 @@ from jobrunner import AsyncClient, Client, LockBusy, LockInDoubt, LockLost, Spec
 from jobrunner.api.kv import Compare, Put
 from jobrunner.locks.lease import LeaseState
 from jobrunner.protocol.locks import KeepAlive, Release
-from tests.support.api_lock_fakes import TTL, FakeMasters, wait_for
+from tests.support.api_lock_fakes import TTL, FakeMasters, LeaseClock, wait_for
 
 
 @pytest.fixture
-def masters() -> FakeMasters:
+def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
+    monkeypatch.setattr("jobrunner.api.sessions.lease_now", LeaseClock())
     return FakeMasters()
 
 

@@ -32,11 +32,12 @@ from jobrunner.protocol.locks import (
     Release,
     Transact,
 )
-from tests.support.api_lock_fakes import TTL, FakeMasters, wait_for
+from tests.support.api_lock_fakes import TTL, FakeMasters, LeaseClock, wait_for
 
 
 @pytest.fixture
-def masters() -> FakeMasters:
+def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
+    monkeypatch.setattr("jobrunner.api.sessions.lease_now", LeaseClock())
     return FakeMasters()
 
 
