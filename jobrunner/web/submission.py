@@ -93,10 +93,12 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
     info = await source.call(GetCluster())
     assert isinstance(info, ClusterInfo)
-    addresses = [worker.address for worker in info.workers if worker.state == "live"]
+    # A worker that takes no tasks, or whose heartbeat is late, can still import a module.
+    workers = [worker for worker in info.workers if worker.state != "lost"]
+    workers.sort(key=lambda worker: (worker.state != "live", random.random()))
     failures: list[Exception] = []
-    for address in random.sample(addresses, min(_TRIES, len(addresses))):
-        url = source.http.url("http", address, PATH)
+    for worker in workers[:_TRIES]:
+        url = source.http.url("http", worker.address, PATH)
         headers = {"Content-Type": "application/json"}
         try:
             async with asyncio.timeout(_SUBMIT_S + 5):

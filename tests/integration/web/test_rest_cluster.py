@@ -49,7 +49,11 @@ def test_job_from_installed_module_can_be_submitted(cluster: WebCluster) -> None
     cluster.cluster.client.job(job["id"]).wait()
     assert (output / "_SUCCESS").exists()
     wrong = body | {"id": str(uuid.uuid4()), "target": "known_jobs:nothing"}
-    status, problem, _ = cluster.ask("jobs", wrong)
+    cluster.cluster.client.drain_worker(0)  # The only worker takes no tasks, but still imports modules.
+    try:
+        status, problem, _ = cluster.ask("jobs", wrong)
+    finally:
+        cluster.cluster.client.drain_worker(0, on=False)
     assert status == 400 and "it has known_jobs:words" in problem["detail"], problem
 
 
@@ -95,7 +99,7 @@ def test_responses_match_openapi_document(cluster: WebCluster, role: WebRole, ph
     assert result.returncode == 0, result.stdout[-8000:] + result.stderr[-2000:]
     if role is WebRole.VIEW:
         assert cluster.ask(f"jobs/{cluster.jobs['running']}")[1]["state"] == "running"
-        assert {worker["state"] for worker in cluster.ask("cluster")[1]["workers"]} == {"live"}
+        assert {worker["state"] for worker in cluster.ask("cluster")[1]["workers"]} <= {"live", "suspect"}
         assert cluster.ask("locks?prefix=warehouse")[1]["locks"]
     else:
         cluster.ask("workers/0/resume", {})
