@@ -199,11 +199,14 @@ def _make_s3_bucket(server: StoreServer) -> None:
 
     client = boto3.client(
         "s3", endpoint_url=server.endpoint, aws_access_key_id=KEY, aws_secret_access_key=SECRET,
-        region_name="us-east-1", config=Config(retries={"max_attempts": 1}, connect_timeout=1, read_timeout=5),
+        region_name="us-east-1", config=Config(retries={"max_attempts": 1}, connect_timeout=1, read_timeout=_START_S),
     )  # fmt: skip
     try:
         client.create_bucket(Bucket="test")
-        client.put_object(Bucket="test", Key="ready", Body=b"1")
+        # A new SeaweedFS accepts one write, and then delays all others for 15 to 20 s. A test's client would time out
+        # and retry, and its first request would later overwrite the input of a running job.
+        for _ in range(2):
+            client.put_object(Bucket="test", Key="ready", Body=b"1")
         client.delete_object(Bucket="test", Key="ready")
     except (BotoCoreError, ClientError) as error:
         raise ConnectionError(str(error)) from error
