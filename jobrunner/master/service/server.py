@@ -118,6 +118,7 @@ TICK_S = 0.05
 # A killed worker's process may remain visible briefly after its sockets close.
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
+_OVERDUE_MS = 1_000  # However frequent heartbeats are, a shorter delay is normal on a busy host.
 _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
@@ -607,7 +608,8 @@ class MasterServer:
         """Return the workers with overdue heartbeats. Only the leader tracks them."""
         if self._controller is None:
             return set()
-        suspect_s = (self.settings.session.ttl_ms - 2 * self.settings.session.heartbeat_ms) / 1000
+        session = self.settings.session
+        suspect_s = (session.ttl_ms - session.heartbeat_ms - max(session.heartbeat_ms, _OVERDUE_MS)) / 1000
         leases, now = self._controller.leases, self.now()
         return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
 
