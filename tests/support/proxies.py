@@ -91,7 +91,7 @@ def worker_behind(proxy: Proxy, cluster: LocalCluster) -> Iterator["subprocess.P
 def only_worker(cluster: LocalCluster, pid: int) -> Iterator[None]:
     """Keep all other workers from receiving tasks until `resume_all`."""
     for worker in cluster.status().workers:
-        if worker.pid != pid and worker.state == "live":
+        if worker.pid != pid and worker.state != "lost":
             cluster.client.drain_worker(worker.id)
     try:
         yield

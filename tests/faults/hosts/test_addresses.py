@@ -60,7 +60,7 @@ def set_environment(host: Machine, number: int, **variables: str) -> None:
 
 def live_workers(cluster: Deployment) -> dict[str, int]:
     """Return the id of each live worker by address."""
-    return {one["address"]: one["id"] for one in cluster.status()["workers"] if one["state"] == "live"}
+    return {one["address"]: one["id"] for one in cluster.status()["workers"] if one["state"] != "lost"}
 
 
 def live_hosts(cluster: Deployment) -> list[str]:

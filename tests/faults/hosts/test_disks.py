@@ -86,7 +86,7 @@ def test_worker_without_id_reuses_the_directory_with_map_output(cluster: Deploym
 
     try:
         assert cluster.wait(job)["state"] == "committed"
-        assert [one["id"] for one in cluster.status()["workers"] if one["state"] == "live"] == [3]
+        assert [one["id"] for one in cluster.status()["workers"] if one["state"] != "lost"] == [3]
         wait_until(lambda: not files(cluster, "worker-*/blocks"), what="the deletion of the map output")
     finally:
         host.power_off()

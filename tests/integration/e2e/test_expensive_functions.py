@@ -99,7 +99,7 @@ class Fetch:
         self.session = aiohttp.ClientSession(param("url"))
 
     async def __call__(self, line: str) -> Any:
-        async with self.session.get(f"/{line}?{time.time()}") as response:
+        async with self.session.get(f"/{line}?{time.monotonic()}") as response:
             yield int(line), int(await response.text())
         if line == param("fails_once", default="") and task().attempt == 0:
             raise ConnectionError("try again")
@@ -107,7 +107,7 @@ class Fetch:
 
 def fetch_blocking(line: str) -> Any:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"{param('url')}/{line}?{time.time()}") as response:
+    with opener.open(f"{param('url')}/{line}?{time.monotonic()}") as response:
         yield int(line), int(response.read())
 
 

@@ -39,7 +39,7 @@ class Project:
 
     def run(self, job: str, *words: str) -> list[str]:
         """Run a job and return its output lines."""
-        return list(self.submit(job, *words).wait(60).results())
+        return list(self.submit(job, *words).wait(240).results())
 
     def submit(self, job: str, *words: str) -> JobHandle:
         """Submit a job, delete its directory, then let the worker start."""

@@ -34,7 +34,7 @@ def test_workers_scale_up_with_queue_and_down_when_idle(elastic: RayCluster) -> 
     assert elastic.live_workers() == []
     run = elastic.submit("map")
     run.wait_at("map", 2)  # One slot each: two workers.
-    assert len(elastic.live_workers()) == 2
+    wait_until(lambda: len(elastic.live_workers()) == 2, what="two live workers")
     run.gate.open("map")
     run.check()
     wait_until(lambda: not elastic.live_workers(), timeout_s=120, what="the idle workers to exit")

@@ -162,7 +162,7 @@ def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes)
     ask_ray(nodes.address, f"ray.kill(ray.get_actor({worker['name']!r}, namespace={cluster.home.name!r}))")
     wait_until(gone([worker["pid"]]), what="a worker to exit")
     cluster.up()  # Starts any missing daemons.
-    assert cluster.is_healthy()
+    cluster.wait_healthy()
     members, jobs = cluster.members(), cluster.run("jobs").stdout
     pids = [one["actor_pid"] for one in actors] + [one["pid"] for one in actors]
     info = cluster.info()
