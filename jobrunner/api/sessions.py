@@ -72,7 +72,7 @@ class LockSession:
         self._revoked: set[Token] = set()  # Locks force-released by an operator.
         self._closed = False
         self._lease = Lease(ttl_ms / 1000, sent_at=sent_at, grace_s=ttl_ms / 1000)
-        self._tasks = [asyncio.ensure_future(self._send_keepalives()), asyncio.ensure_future(self._watch())]
+        self._tasks = [asyncio.ensure_future(self._send_keepalives(sent_at)), asyncio.ensure_future(self._watch())]
 
     @classmethod
     async def open(cls, connection: ClusterConnection, *, ttl_ms: int, owner: str) -> "LockSession":
@@ -190,9 +190,9 @@ class LockSession:
 
     # --- background tasks --------------------------------------------------------------------------------------------
 
-    async def _send_keepalives(self) -> None:
-        """Send keepalives until the session is closed or lost."""
-        await asyncio.sleep(self._lease.keepalive_s)
+    async def _send_keepalives(self, sent_at: float) -> None:
+        """Send keepalives until the session is closed or lost. `sent_at` is when it was requested."""
+        await self._wait_for_next_keepalive(sent_at)
         while self.state is not LeaseState.LOST:
             sent_at = lease_now()
             try:
@@ -205,7 +205,11 @@ class LockSession:
             else:
                 self._lease.confirmed(sent_at=sent_at, now=lease_now())
                 self._revoke(response.gone)
-                await asyncio.sleep(self._lease.keepalive_s)
+                await self._wait_for_next_keepalive(sent_at)
+
+    async def _wait_for_next_keepalive(self, sent_at: float) -> None:
+        """Count from the last request, as the lease does: after a slow response, little of it is left."""
+        await asyncio.sleep(sent_at + self._lease.keepalive_s - lease_now())
 
     def _revoke(self, tokens: list[Token]) -> None:
         for token in tokens:

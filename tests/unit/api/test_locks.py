@@ -291,6 +291,24 @@ def test_session_that_expired_while_opening_is_not_used(
         lock.check()
 
 
+@pytest.mark.parametrize("slow", [1, 2])
+def test_slow_response_is_followed_by_immediate_keepalive(
+    masters: FakeMasters, client: Client, monkeypatch: pytest.MonkeyPatch, slow: int
+) -> None:
+    """Otherwise the lock would fall into doubt although the masters respond. The first response opens the session."""
+    ttl, call, renewals = 300, masters.call, []
+    monkeypatch.setattr("jobrunner.api.sessions.lease_now", lambda: 0.8 * ttl * min(len(renewals), slow))
+
+    async def count(message: Any, **times: float) -> Any:
+        if isinstance(message, OpenClient | KeepAlive):
+            renewals.append(message)
+        return await call(message, **times)
+
+    masters.call = count  # type: ignore[method-assign, assignment]
+    with client.lock("x", ttl=ttl):
+        wait_for(lambda: len(renewals) > slow)
+
+
 def test_closing_client_releases_everything(masters: FakeMasters) -> None:
     """The lock delay does not apply to a clean shutdown."""
     with Client.over(masters) as client:
