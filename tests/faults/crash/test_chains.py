@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from jobrunner.system import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held
 from tests.support.crash_cluster import check_output, cluster_for, make_text
@@ -22,8 +23,9 @@ def test_tiny_job_completes_after_its_worker_dies(cluster: LocalCluster, tmp_pat
     text, gate = make_text(tmp_path / "in", files=1, lines=20, slow=1), Gate(tmp_path / "gate", stage)
     handle = cluster.client.submit(held, input=text.directory, output=tmp_path / "out", reducers=2, params=gate.params)
     wait_until(lambda: gate.pids(stage), what=f"a {stage} at the gate")
-    (worker,) = {one.id for one in cluster.status().workers if any(handle.id in running for running in one.running)}
-    cluster.kill_worker(worker)
+    # The status cannot tell: the rest of the chain soon moves to other workers, because its predecessor is slow.
+    pid = gate.pids(stage)[0]
+    cluster.kill_worker(next(number for number, one in enumerate(cluster.workers) if pid in descendants(one.pid)))
     gate.open(stage)
     check_output(cluster, handle.ended(120, cleanup=True), text)
     assert not any(one.attempts["failed"] for one in handle.status().stages)
