@@ -8,6 +8,7 @@ Client histories are checked against the models, watch events against the writes
 import os
 import random
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -20,9 +21,15 @@ from tests.support.crash_faults import SEED
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
 
 SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "1"))  # Rounded up to whole rounds of all faults, 45 s each.
+KINDS = ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line", "waiter")
+EXTRA_ROUNDS_MAX = 3  # On a busy machine, clients complete too few operations in one round.
 
 
-@pytest.mark.timeout(SECONDS * 2 + 360)
+def too_rare(kinds: Counter[str]) -> list[str]:
+    return [kind for kind in KINDS if kinds[kind] <= 5]
+
+
+@pytest.mark.timeout(SECONDS * 2 + 600)
 @pytest.mark.parametrize(
     ("masters", "settings"),
     [
@@ -42,15 +49,19 @@ def test_guarantees_hold_under_chaos(tmp_path: Path, masters: int, settings: dic
         watch, jobs = Watch(running.cluster.directory), Jobs(running.cluster.directory, text, tmp_path)
         watch.start()
         jobs.start()
-        fired = chaos(running, random.Random(SEED), until=time.monotonic() + SECONDS)
+        rng = random.Random(SEED)
+        fired = chaos(running, rng, until=time.monotonic() + SECONDS)
+        for _ in range(EXTRA_ROUNDS_MAX):
+            if not too_rare(running.count()):
+                break
+            fired += chaos(running, rng, until=time.monotonic() + 1)
         running.wait_healthy()
         done = jobs.end()
         running.stop_clients()
-        kinds = running.check()
+        running.check()
+        kinds = running.count()
         watch.end(running.history)
     print(f"faults {dict(fired)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
     assert set(fired) == {fault.__name__ for fault in FAULTS}
-    for kind in ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line"):
-        assert kinds[kind] > 5, f"too few {kind} operations got a response: {kinds}"
-    assert running.waited > 5, "too few waiters were observed"
+    assert not too_rare(kinds), f"too few operations got a response: {kinds}"
     assert done >= 1

@@ -45,7 +45,6 @@ class World:
     seed: str
     clients: dict[str, "subprocess.Popen[bytes]"] = field(default_factory=dict)
     started: int = 0
-    waited: int = 0  # Lock waiters observed to keep their queue position.
 
     def infos(self) -> list[MasterInfo]:
         """Return the status of each responding master, bypassing the proxy."""
@@ -133,18 +132,26 @@ class World:
     # --- verification
     # ----------------------------------------------------------------------------------------------------
 
-    def check(self) -> Counter[str]:
-        """Check the recorded history against the models. Return the number of operations by kind."""
+    def check(self) -> None:
+        """Check the history of the stopped clients against the models."""
         history = History(self.history)
         for family, model in ((KEYS, KeyModel()), (LOCKS, LockModel()), (WINNERS, WinnerModel()), (JOBS, JobModel())):
             check(model, history.operations[family])
         check_exclusion(history)
-        looks = sorted(history.operations[LINES], key=lambda each: each.key)
-        self.waited = sum(check_wait_queues(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
-        kinds: Counter[str] = Counter()
+        _check_all_wait_queues(history)
+
+    def count(self) -> Counter[str]:
+        """Count the operations so far by kind, and as "waiter" the lock waiters that kept their queue position."""
+        history = History(self.history)
+        kinds = Counter(waiter=_check_all_wait_queues(history))
         for operations in history.operations.values():
             kinds.update(f"{each.kind}{' unknown' if each.is_open else ''}" for each in operations)
         return kinds
+
+
+def _check_all_wait_queues(history: History) -> int:
+    looks = sorted(history.operations[LINES], key=lambda each: each.key)
+    return sum(check_wait_queues(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
 
 
 def check_exclusion(history: History) -> None:
