@@ -19,7 +19,7 @@ from jobrunner.ids import JobId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.state.commands import decode_entry
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.protocol.client import JobState, JobStatus, StageStatus
 from jobrunner.testing.local import LocalCluster
 
 # Timeouts are short enough to wait out a lease, but long enough for a machine that is busy with other tests. Each file
@@ -70,6 +70,11 @@ def entries(directory: Path, pattern: str) -> list[Path]:
         return list(directory.glob(pattern))
     except FileNotFoundError:
         return []
+
+
+def attempts_run(stage: StageStatus) -> int:
+    """Count a stage's attempts, except those that moved to another worker because their queue was slow."""
+    return stage.attempts["started"] - stage.attempts.get("preempted", 0)
 
 
 def read_counts(output: Path) -> dict[str, int]:

@@ -26,6 +26,7 @@ from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
     SETTINGS,
     Text,
+    attempts_run,
     check_no_temporary_files,
     check_output,
     cluster_for,
@@ -262,7 +263,7 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict
         status = cluster.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)
         maps = next(stage for stage in status.stages if stage.name == "map")
-        assert maps.attempts["started"] == maps.tasks, "existing map output was not reused"
+        assert attempts_run(maps) == maps.tasks, "existing map output was not reused"
 
 
 @pytest.mark.parametrize(

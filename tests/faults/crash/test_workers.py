@@ -17,7 +17,14 @@ from jobrunner.api.job import Job
 from jobrunner.protocol.client import JobState, StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held, large, random_map
-from tests.support.crash_cluster import Text, check_no_temporary_files, check_output, cluster_for, make_text
+from tests.support.crash_cluster import (
+    Text,
+    attempts_run,
+    check_no_temporary_files,
+    check_output,
+    cluster_for,
+    make_text,
+)
 from tests.support.crash_faults import stopped_slots, wake_slots
 
 MAPS = 8
@@ -105,7 +112,7 @@ def test_job_survives_worker_kill_during_maps(cluster: LocalCluster, tmp_path: P
     run.wait_for("map", lambda stage: stage.attempts["lost"] == 2, "the loss of two maps")
     run.gate.open("map")
     stages = run.check()
-    assert stages["map"].attempts["started"] == MAPS + 2
+    assert attempts_run(stages["map"]) == MAPS + 2
     assert stages["map"].attempts["failed"] == 0
 
 
@@ -148,7 +155,7 @@ def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
         run.gate.open("reduce")
         cluster.start_missing()
         stages = run.check()
-        assert stages["map"].attempts["started"] == MAPS, "finished maps were rerun"
+        assert attempts_run(stages["map"]) == MAPS, "finished maps were rerun"
 
         run = Run(cluster, tmp_path / "joined", "map")
         run.wait_at_gate("map", 2)
@@ -265,7 +272,7 @@ def test_corrupt_map_output_is_recomputed(pausing: LocalCluster, tmp_path: Path,
         harm(blocks[0])
     wake_until_ended(run)
     stages = run.check()
-    assert stages["map"].attempts["started"] == MAPS + 2
+    assert attempts_run(stages["map"]) == MAPS + 2
     assert stages["reduce"].attempts["failed"] == 0
 
 
