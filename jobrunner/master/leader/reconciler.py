@@ -21,7 +21,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.client import EdgeKind, JobState
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     OLD_CHAINED_MAX,
     EdgeInput,
@@ -111,7 +111,7 @@ class WorkerReconciler(msgspec.Struct):
                     drops.setdefault((EndCause.PREEMPTED, "the worker does not hold it"), []).append(token)
             elif state.assigned.follows(running):
                 self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
-                if running.after in self.held and self.held[running.after].run_ms > PREDECESSOR_MS_MAX:
+                if self._has_slow_predecessor(state, running):
                     drops.setdefault((EndCause.PREEMPTED, "its predecessor is slow"), []).append(token)
             elif running.after and self._is_stalled(state, running):
                 drops.setdefault((EndCause.PREEMPTED, "the worker did not start it"), []).append(token)
@@ -119,6 +119,12 @@ class WorkerReconciler(msgspec.Struct):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
+
+    def _has_slow_predecessor(self, state: MasterState, running: AssignedAttempt) -> bool:
+        """A slow setup does not count, because no other worker could start the job's tasks any sooner."""
+        held = self.held.get(running.after)
+        is_slow = held is not None and held.run_ms > PREDECESSOR_MS_MAX
+        return is_slow and state.assigned.by_token[running.after].kind is not TaskKind.SETUP
 
     def _is_stalled(self, state: MasterState, running: AssignedAttempt) -> bool:
         """Return whether a chained attempt has input and a slot but has not started. Old workers start only three."""

@@ -140,6 +140,17 @@ def test_chain_is_revoked_behind_long_attempt(cluster: FakeCluster) -> None:  # 
     assert dropped == [[start.token for start in reduces]]
 
 
+def test_chain_is_kept_behind_long_setup(cluster: FakeCluster) -> None:  # noqa: F811
+    """On slow storage, every tiny job would otherwise list attempts that never ran."""
+    session, (set_up, *others) = begin(cluster)
+    held = [HeldAttempt(set_up.token, True, run_ms=5_000), *(HeldAttempt(start.token, False) for start in others)]
+    cluster.leader.on_heartbeat(
+        WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), cluster.now
+    )
+    proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
+    assert not [one for one in proposals if isinstance(one.command, DropAttempts)]
+
+
 def test_winning_speculative_setup_revokes_original_chain(cluster: FakeCluster) -> None:  # noqa: F811
     """The original setup is stopped, so the attempts chained to it would never start."""
     session, _ = begin(cluster)
