@@ -267,15 +267,15 @@ class MasterClient:
                 self._keep_connected(address)
         stay = {*addresses, *self.addresses}
         for address in [address for address in self._dialers if address not in stay]:
-            task = self._loop.create_task(self._drop(address))
+            if address == self.leader_address:
+                self.leader_address = ""
+            task = self._loop.create_task(self._drop(self._dialers.pop(address)))
             self._dropping.add(task)
             task.add_done_callback(self._dropping.discard)
 
-    async def _drop(self, address: str) -> None:
+    async def _drop(self, dialer: Dialer) -> None:
         """Close the connection to a removed master. Its outstanding calls are retried on another master."""
-        if address == self.leader_address:
-            self.leader_address = ""
-        await self._dialers.pop(address).stop()
+        await dialer.stop()
         self._notify()
 
     def _process_hint(self, refused_by: Connection, hint: str, epoch: int) -> str:

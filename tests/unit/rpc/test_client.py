@@ -204,6 +204,19 @@ def test_client_follows_membership_changes() -> None:
     run(main)
 
 
+def test_removal_announced_twice_does_not_fail_close() -> None:
+    """Every master announces it, and their announcements may arrive together."""
+
+    async def main() -> None:
+        async with group() as masters, client(masters.addresses[:1]) as asking:
+            asking.set_masters(5, masters.addresses)
+            for _ in range(2):
+                asking.set_masters(6, masters.addresses[:2])
+            await asking.close()
+
+    run(main)
+
+
 def test_announced_leader_is_used_and_stale_epoch_is_ignored() -> None:
     """An isolated former leader keeps announcing itself and must not attract calls."""
 
