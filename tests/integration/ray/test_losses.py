@@ -73,6 +73,12 @@ def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> No
     shutil.rmtree(directory, ignore_errors=True)  # Daemons are still writing to it.
     wait_until(lambda: cluster.members()[follower] != before[follower], timeout_s=60, what="a new member")
     cluster.wait_healthy()
+
+    # A worker sees the same if a master on its node is quicker to restore the files that they share.
+    worker = cluster.actor("worker-1")
+    [directory] = (cluster.home / "nodes" / worker["node"]).glob("*/worker-1")
+    directory.rename(cluster.home / "moved")
+    wait_until(lambda: len({*cluster.live_workers()} - {worker["pid"]}) == 2, timeout_s=120, what="a new worker")
     cluster.submit().check()
 
 
