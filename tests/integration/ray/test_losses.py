@@ -73,13 +73,22 @@ def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> No
     shutil.rmtree(directory, ignore_errors=True)  # Daemons are still writing to it.
     wait_until(lambda: cluster.members()[follower] != before[follower], timeout_s=60, what="a new member")
     cluster.wait_healthy()
-
-    # A worker sees the same if a master on its node is quicker to restore the files that they share.
-    worker = cluster.actor("worker-1")
-    [directory] = (cluster.home / "nodes" / worker["node"]).glob("*/worker-1")
-    directory.rename(cluster.home / "moved")
-    wait_until(lambda: len({*cluster.live_workers()} - {worker["pid"]}) == 2, timeout_s=120, what="a new worker")
     cluster.submit().check()
+
+
+def test_worker_restarts_if_another_actor_restores_deleted_node_directory(cluster: RayCluster) -> None:
+    """The files that a node's actors share are back by the time this actor sees its worker exit."""
+    worker = cluster.actor("worker-1")
+    [directory] = (cluster.home / "nodes" / worker["node"]).iterdir()
+    os.kill(worker["actor_pid"], signal.SIGSTOP)
+    try:
+        hidden = (directory / "cluster.json").rename(cluster.home / "hidden.json")
+        (directory / "worker-1").rename(cluster.home / "deleted-worker")
+        wait_until(gone([worker["pid"]]), what="the worker to exit")
+        hidden.rename(directory / "cluster.json")
+    finally:
+        os.kill(worker["actor_pid"], signal.SIGCONT)
+    wait_until(lambda: len({*cluster.live_workers()} - {worker["pid"]}) == 2, timeout_s=120, what="a new worker")
 
 
 def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes) -> None:
