@@ -93,11 +93,11 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
     info = await source.call(GetCluster())
     assert isinstance(info, ClusterInfo)
-    # A worker that takes no tasks, or whose heartbeat is late, can still import a module.
-    workers = [worker for worker in info.workers if worker.state != "lost"]
-    workers.sort(key=lambda worker: (worker.state != "live", random.random()))
+    # As a last resort, a worker that takes no tasks or whose heartbeat is late can still import a module.
+    live = [worker for worker in info.workers if worker.state == "live"]
+    workers = live or [worker for worker in info.workers if worker.state != "lost"]
     failures: list[Exception] = []
-    for worker in workers[:_TRIES]:
+    for worker in random.sample(workers, min(_TRIES, len(workers))):
         url = source.http.url("http", worker.address, PATH)
         headers = {"Content-Type": "application/json"}
         try:
