@@ -307,7 +307,7 @@ class DaemonActor:
             self._replace_lost_master()
         pause_s = _BACKOFF_S
         while not self._stopping.is_set():
-            if not self._has_directory() and not self._recover_files():
+            if not self.files() and not self._recover_files():
                 return
             began = time.monotonic()
             known = ClusterDir.read(self._home).addresses
@@ -315,8 +315,9 @@ class DaemonActor:
             self._starts += 1
             self._find_masters(self._process, known)
             self._status = self._process.wait()
-            # Another actor on this node may already have restored the files that they share.
-            was_deleted = not self.files() or not self._log_path().exists()
+            # Another actor on this node may already have restored the files that they share. A master is then
+            # replaced as damaged, which requires a quorum.
+            was_deleted = not self.files() or (self._spec.role == "worker" and not self._log_path().exists())
             if was_deleted or (self._status == CorruptData.exit_status and self._replace_damaged()):
                 continue
             if self._status in FINAL_STATUSES:
