@@ -608,8 +608,9 @@ class MasterServer:
         """Return the workers with overdue heartbeats. Only the leader tracks them."""
         if self._controller is None:
             return set()
-        session = self.settings.session
-        suspect_s = (session.ttl_ms - session.heartbeat_ms - max(session.heartbeat_ms, _OVERDUE_MS)) / 1000
+        heartbeat_ms = self.settings.session.heartbeat_ms
+        slack_ms = self.settings.session.ttl_ms - heartbeat_ms
+        suspect_s = (slack_ms - max(heartbeat_ms, min(_OVERDUE_MS, slack_ms // 2))) / 1000
         leases, now = self._controller.leases, self.now()
         return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
 
