@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.system import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held
 from tests.support.crash_cluster import check_output, cluster_for, make_text
+from tests.support.crash_faults import worker_of
 
 
 @pytest.fixture(scope="module")
@@ -24,8 +24,7 @@ def test_tiny_job_completes_after_its_worker_dies(cluster: LocalCluster, tmp_pat
     handle = cluster.client.submit(held, input=text.directory, output=tmp_path / "out", reducers=2, params=gate.params)
     wait_until(lambda: gate.pids(stage), what=f"a {stage} at the gate")
     # The status cannot tell: the rest of the chain soon moves to other workers, because its predecessor is slow.
-    pid = gate.pids(stage)[0]
-    cluster.kill_worker(next(number for number, one in enumerate(cluster.workers) if pid in descendants(one.pid)))
+    cluster.kill_worker(worker_of(cluster, gate.pids(stage)[0]))
     gate.open(stage)
     check_output(cluster, handle.ended(120, cleanup=True), text)
     assert not any(one.attempts["failed"] for one in handle.status().stages)
