@@ -15,7 +15,8 @@ import pytest
 
 from tests.faults.linearizability.background import Jobs, Watch
 from tests.faults.linearizability.faults import FAULTS, chaos
-from tests.faults.linearizability.world import world
+from tests.faults.linearizability.history import History
+from tests.faults.linearizability.world import count_operations, world
 from tests.support.crash_cluster import make_text
 from tests.support.crash_faults import SEED
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
@@ -52,14 +53,13 @@ def test_guarantees_hold_under_chaos(tmp_path: Path, masters: int, settings: dic
         rng = random.Random(SEED)
         fired = chaos(running, rng, until=time.monotonic() + SECONDS)
         for _ in range(EXTRA_ROUNDS_MAX):
-            if not too_rare(running.count()):
+            if not too_rare(count_operations(History(running.history))):
                 break
             fired += chaos(running, rng, until=time.monotonic() + 1)
         running.wait_healthy()
         done = jobs.end()
         running.stop_clients()
-        running.check()
-        kinds = running.count()
+        kinds = running.check()
         watch.end(running.history)
     print(f"faults {dict(fired)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
     assert set(fired) == {fault.__name__ for fault in FAULTS}

@@ -132,26 +132,23 @@ class World:
     # --- verification
     # ----------------------------------------------------------------------------------------------------
 
-    def check(self) -> None:
-        """Check the history of the stopped clients against the models."""
+    def check(self) -> Counter[str]:
+        """Check the history of the stopped clients against the models. Return the counts of `count_operations`."""
         history = History(self.history)
         for family, model in ((KEYS, KeyModel()), (LOCKS, LockModel()), (WINNERS, WinnerModel()), (JOBS, JobModel())):
             check(model, history.operations[family])
         check_exclusion(history)
-        _check_all_wait_queues(history)
-
-    def count(self) -> Counter[str]:
-        """Count the operations so far by kind, and as "waiter" the lock waiters that kept their queue position."""
-        history = History(self.history)
-        kinds = Counter(waiter=_check_all_wait_queues(history))
-        for operations in history.operations.values():
-            kinds.update(f"{each.kind}{' unknown' if each.is_open else ''}" for each in operations)
-        return kinds
+        return count_operations(history)
 
 
-def _check_all_wait_queues(history: History) -> int:
+def count_operations(history: History) -> Counter[str]:
+    """Count operations by kind. Also check the wait queues, and count as "waiter" those that kept their position."""
     looks = sorted(history.operations[LINES], key=lambda each: each.key)
-    return sum(check_wait_queues(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
+    waiters = sum(check_wait_queues(group) for _, group in itertools.groupby(looks, key=lambda each: each.key))
+    kinds = Counter(waiter=waiters)
+    for operations in history.operations.values():
+        kinds.update(f"{each.kind}{' unknown' if each.is_open else ''}" for each in operations)
+    return kinds
 
 
 def check_exclusion(history: History) -> None:
