@@ -99,7 +99,7 @@ def test_responses_match_openapi_document(cluster: WebCluster, role: WebRole, ph
     assert result.returncode == 0, result.stdout[-8000:] + result.stderr[-2000:]
     if role is WebRole.VIEW:
         assert cluster.ask(f"jobs/{cluster.jobs['running']}")[1]["state"] == "running"
-        assert {worker["state"] for worker in cluster.ask("cluster")[1]["workers"]} <= {"live", "suspect"}
+        assert {worker["state"] for worker in cluster.ask("cluster")[1]["workers"]} in ({"live"}, {"suspect"})
         assert cluster.ask("locks?prefix=warehouse")[1]["locks"]
     else:
         cluster.ask("workers/0/resume", {})
