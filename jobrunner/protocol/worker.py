@@ -83,7 +83,7 @@ class MapDone(Value, tag=True, frozen=True):
 
     attempt: AttemptId
     token: Token
-    digest: Natural  # Order-independent 64-bit sum of hash(key, value) over all rows, after combining.
+    digest: Natural  # Order-independent 64-bit hash of all rows and their partitions, after combining.
     rows: Natural
     bytes: Natural
     counters: dict[str, int]

@@ -17,7 +17,7 @@ from jobrunner.shuffle.files.merge import merge_batches
 from jobrunner.shuffle.files.runs import RowsRun
 from jobrunner.shuffle.kernels.columns import make_rows
 from jobrunner.shuffle.kernels.fold import fold_rows
-from jobrunner.shuffle.kernels.partition import hash_column, partition_of, rows_digest
+from jobrunner.shuffle.kernels.partition import hash_column, partition_of, row_hashes
 from jobrunner.shuffle.kernels.sorting import sort_order, sort_rows
 from jobrunner.spec.settings import Settings
 
@@ -48,7 +48,7 @@ def test_partition(benchmark: Any) -> None:
 
 
 def test_digest(benchmark: Any) -> None:
-    assert benchmark(rows_digest, KEYS, PAIRS.column("value"))
+    assert len(benchmark(row_hashes, KEYS, PAIRS.column("value")))
 
 
 def test_sort(benchmark: Any) -> None:

@@ -3,9 +3,9 @@
 jrhash1 is a 64-bit hash of an encoded key: partition = (hash >> 32) * reducers >> 32. It must never change, because all
 machines and versions have to agree; tests pin its values. A different hash would need a new HASH_VERSION.
 
-The digest of a map output is the sum of its row hashes modulo 2^64. It is independent of row order, so it shows whether
-a rerun map produced the same rows. All output is digested, so this hash is cheaper: each word of a row is multiplied by
-a per-position constant, and the sum is mixed once.
+The digest of a map output is the sum of its row hashes modulo 2^64, each weighted by its partition. It is independent
+of row order, so it shows whether a rerun map sent the same rows to the same reducers. All output is digested, so this
+hash is cheaper: each word of a row is multiplied by a per-position constant, and the sum is mixed once.
 
 Source: Lemire, Kaser, Strongly universal string hashing is fast, 2014 (multilinear hashing).
 """
@@ -136,9 +136,22 @@ class PartitionFunction:
             raise TaskError(f"partition function {self._function.name}: {what} yielded {pair!r:.200}: {reason}")
 
 
-def rows_digest(keys: Any, values: Any) -> int:
-    """Return the sum modulo 2^64 of hash(key, value) over all rows. `values` may have any type from columns.py."""
-    return int(np.add.reduce(_mix(_mix(_row_sums(keys)) ^ _hash_values(values)), dtype=np.uint64))
+def row_hashes(keys: Any, values: Any) -> Words:
+    """Return the digest hash of each (key, value) row. `values` may have any type from columns.py."""
+    return _mix(_mix(_row_sums(keys)) ^ _hash_values(values))
+
+
+class OutputDigest:
+    """The digest of one map output."""
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    def add(self, partition: int, hashes: Words) -> None:
+        """Add the `row_hashes` of some rows of a partition."""
+        total = int(np.add.reduce(hashes, dtype=np.uint64))
+        weight = 2 * partition + 1  # An odd factor loses no bit of the sum.
+        self.value = (self.value + weight * total) % (1 << 64)
 
 
 def _row_sums(column: Any) -> Words:

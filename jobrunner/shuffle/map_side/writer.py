@@ -41,7 +41,14 @@ from jobrunner.shuffle.kernels.columns import (
 )
 from jobrunner.shuffle.kernels.fold import fold_rows, group_starts
 from jobrunner.shuffle.kernels.groups import Groups
-from jobrunner.shuffle.kernels.partition import HeavyHitters, PartitionFunction, hash_column, partition_of, rows_digest
+from jobrunner.shuffle.kernels.partition import (
+    HeavyHitters,
+    OutputDigest,
+    PartitionFunction,
+    hash_column,
+    partition_of,
+    row_hashes,
+)
 from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_groups, sort_order
 from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
 from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
@@ -326,13 +333,22 @@ class MapOutputWriter:
     ) -> BlockSummary:
         held = join_rows(self._held) if self._held else key_columns([]).with_values(value_column([]))
         self._held = []
-        # The digest is order-independent, so small outputs are digested in one pass rather than per reducer.
-        are_few = not (self._spills or self._headers) and 0 < rows_bytes(held) <= self._plan.batch_bytes
+        held_runs: Iterable[RowsRun] = self._partitions(held)
+        digest = None
+        if not (self._spills or self._headers) and 0 < rows_bytes(held) <= self._plan.batch_bytes:
+            held_runs = list(held_runs)
+            digest = _digest_at_once(held, held_runs)
         summary = write_partitions(
-            Path(self._path), self._final_partitions(held), self._plan, self._attempt, self._token, input_digest,
-            counters, side_partitions=side_partitions,
-            digest=rows_digest(held.column("key"), held.column("value")) if are_few else None,
-        )  # fmt: skip
+            Path(self._path),
+            self._final_partitions(held_runs),
+            self._plan,
+            self._attempt,
+            self._token,
+            input_digest,
+            counters,
+            side_partitions=side_partitions,
+            digest=digest,
+        )
         if self._partitioner is not None:
             self._partitioner.close()
         for runs in self._spills:
@@ -341,9 +357,9 @@ class MapOutputWriter:
         weights = Weights(summary.weights.partitions, self._heavy_hitters.heaviest())
         return BlockSummary(summary.digest, rows, summary.bytes, len(self._spills), weights)
 
-    def _final_partitions(self, held: Any) -> Iterator[Iterable[Any]]:
+    def _final_partitions(self, held_runs: Iterable[RowsRun]) -> Iterator[Iterable[Any]]:
         """Yield the sorted batches of each reducer."""
-        for reducer, last in enumerate(self._partitions(held)):
+        for reducer, last in enumerate(held_runs):
             batches = last.chunks()
             if self._spills:
                 runs = [*(spill[reducer] for spill in self._spills), last]
@@ -387,26 +403,34 @@ def write_partitions(
     `side_partitions` come last, and have no part in the digest and the weights. Pass the `digest` if it is known.
     """
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
-    digester = _Digester()
+    computed = OutputDigest()
     with PartitionFile(path.with_suffix(".tmp")) as file:
-        for batches in partitions:
-            write_partition(file, map(digester.add, batches) if digest is None else batches, plan)
+        for partition, batches in enumerate(partitions):
+            if digest is None:
+                batches = _digested(batches, partition, computed)
+            write_partition(file, batches, plan)
         weights = Weights(heaviest_partitions(file.lengths, file.rows))
         for batches in side_partitions:
             write_partition(file, batches, plan)
-        digest = digester.digest if digest is None else digest
+        if digest is None:
+            digest = computed.value
         size = file.publish(
             path, attempt=attempt, token=token, digest=digest, counters=counters(), input_digest=input_digest
         )
     return BlockSummary(digest, sum(file.rows), size, 0, weights)
 
 
-class _Digester:
-    """The digest of a stream of batches."""
+def _digested(batches: Iterable[Any], partition: int, digest: OutputDigest) -> Iterator[Any]:
+    """Yield the batches of a partition, and add each to the digest."""
+    for batch in batches:
+        digest.add(partition, row_hashes(batch.column("key"), batch.column("value")))
+        yield batch
 
-    digest = 0
 
-    def add(self, batch: Any) -> Any:
-        """Add a batch to the digest, and return the batch."""
-        self.digest = (self.digest + rows_digest(batch.column("key"), batch.column("value"))) % (1 << 64)
-        return batch
+def _digest_at_once(rows: Any, runs: Sequence[RowsRun]) -> int:
+    """Return the digest of a small output, given each partition's run of `rows`. One pass is faster than one each."""
+    hashes = row_hashes(rows.column("key"), rows.column("value"))
+    digest = OutputDigest()
+    for partition, run in enumerate(runs):
+        digest.add(partition, hashes[run.order])
+    return digest.value

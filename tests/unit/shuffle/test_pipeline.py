@@ -411,6 +411,24 @@ def test_constructor_of_key_subclass_is_not_called_again() -> None:
     assert run_inline(Job(map=emit, reduce=show, sort_values=True), ["a"]) == [("Hashtag #a", "1.5 EUR +0200")] * 2
 
 
+@pytest.mark.parametrize("count", [6, 200_000], ids=["one batch", "many batches"])
+def test_digest_covers_the_reducer_of_each_row(tmp_path: Path, count: int) -> None:
+    """Reducers that read two attempts which placed the same keys differently would lose some and double others."""
+    pairs: Pairs = [(number, "a value") for number in range(count)]
+    placements = [
+        lambda key, reducers: key % reducers,
+        lambda key, reducers: (key + 1) % reducers,
+        lambda key, reducers: {0: 1, 1: 0}.get(key, key % reducers),
+        lambda key, reducers: key % reducers,
+    ]
+    digests = [
+        write(tmp_path, pairs, number=number, reducers=3, partition=placement)[1].digest
+        for number, placement in enumerate(placements)
+    ]
+    assert len(set(digests)) == 3
+    assert digests[0] == digests[-1]
+
+
 def test_digest_is_independent_of_emission_order_and_identity(tmp_path: Path) -> None:
     """A map that collects results from threads, or caches strings, must not be reported as nondeterministic."""
     pairs: Pairs = [((n % 7, "k"), [n] if n % 50 == 0 else (str(n % 3 + 10), None, "ten")) for n in range(300)]

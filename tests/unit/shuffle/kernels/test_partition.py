@@ -13,7 +13,7 @@ import pytest
 from jobrunner.functions.keys import encode_keys
 from jobrunner.functions.reducers import Mean, Sum
 from jobrunner.shuffle.files.blocks import ROWS_VERSION
-from jobrunner.shuffle.kernels.partition import HASH_VERSION, hash_column, partition_of, rows_digest
+from jobrunner.shuffle.kernels.partition import HASH_VERSION, OutputDigest, hash_column, partition_of, row_hashes
 
 KEYS = ["", "a", "hello world", "x" * 300, None, True, -1, 1 << 70, 1.5, b"\x00", ("a", 1)]
 GOLDEN = [
@@ -66,6 +66,12 @@ def test_keys_are_spread_evenly_over_reducers() -> None:
     counts = np.bincount(partition_of(hash_column(encode_keys([f"user-{i}" for i in range(10_000)])), 7))
     assert len(counts) == 7
     assert counts.min() > 1200
+
+
+def rows_digest(keys: pa.Array, values: pa.Array) -> int:
+    digest = OutputDigest()
+    digest.add(0, row_hashes(keys, values))
+    return digest.value
 
 
 def test_digest_depends_on_content_but_not_order() -> None:
