@@ -33,6 +33,10 @@ from jobrunner.errors import SpecError, TaskError
 _NAN = float("nan")
 _WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
 _NAT_TYPES = ("datetime64", "NaTType")  # Of numpy and pandas. Their "not a time" compares like a NaN.
+_PLAIN_NUMBERS = frozenset({int, float})
+_INT64_MAX = (1 << 63) - 1
+# The type in which arrays are added and its size in bytes, by numpy's `dtype.kind`.
+_WIDE_TYPES = {"b": ("int64", 8), "i": ("int64", 8), "u": ("int64", 8), "f": ("float64", 8), "c": ("complex128", 16)}
 _DEPTH_MAX = 16  # Values may be cyclic.
 _DIGITS = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
 _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
@@ -115,37 +119,85 @@ def refuse_field(key: str, reducer: Any) -> None:
 
 
 def _number(value: Any) -> Any:
-    """Return a value as an initial sum. numpy ints are converted to int, because their sums wrap on overflow."""
+    """Return a value as an initial sum, in a type whose sums neither wrap around nor lose precision."""
+    if type(value) is float or type(value) is int:
+        return 0 + value
+    value = _widened(value)
     total = 0 + value
     if type(total) is Decimal:
         return _EXACT.plus(value)
-    if type(value) is float:
-        return total
-    for each in (total, value):  # With numpy 1, 0 + uint64 is a float.
-        if isinstance(each, Integral) and hasattr(each, "__index__"):  # numpy's timedelta64 is Integral, too.
-            return int(each)
+    if isinstance(total, Integral) and hasattr(total, "__index__"):  # numpy's timedelta64 is Integral, too.
+        return int(total)
     return total
 
 
+def _numpy_kind(value: Any) -> str:
+    """Return the `dtype.kind` of a numpy scalar, an array or a pandas Series, or "" for any other value."""
+    dtype = getattr(value, "dtype", None)
+    return dtype.kind if type(dtype).__module__.startswith("numpy") else ""  # type: ignore[union-attr]
+
+
+def _widened(value: Any) -> Any:
+    """Convert a numpy number to Python's, and an array of numbers to its widest type. Return others unchanged."""
+    kind = _numpy_kind(value)
+    if kind not in _WIDE_TYPES:
+        return value
+    if not value.ndim:
+        return value.item()
+    wide_type, wide_bytes = _WIDE_TYPES[kind]
+    if value.dtype.itemsize > wide_bytes:  # A long double.
+        return value
+    if kind == "u" and (value > _INT64_MAX).any():
+        return value.astype(object)
+    return value.astype(wide_type)
+
+
 def _added(left: Any, right: Any) -> Any:
-    """Return the sum, canonicalizing NaNs so that a retried map writes the same bytes."""
-    total = left + right
+    """Return the sum of two results of `_number`, canonicalizing NaNs so that a retried map writes the same bytes."""
+    try:
+        total = left + right
+    except OverflowError:  # numpy refuses to add a very large Python int to an array of ints.
+        if "i" not in (_numpy_kind(left), _numpy_kind(right)):
+            raise
+        return _exact_integers(left) + _exact_integers(right)
+    if type(total) is int:
+        return total
+    if type(total) is float:
+        return total if total == total else _NAN
     if type(total) is Decimal:
         return _EXACT.add(left, right)
-    return _NAN if type(total) is float and total != total else total
+    if _numpy_kind(total) == "i" and _has_wrapped(left, right, total):
+        return _exact_integers(left) + _exact_integers(right)
+    return total
+
+
+def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
+    """Return whether a sum of int64 arrays has overflowed, in which case its sign differs from both operands'."""
+    return bool((((left ^ total) & (right ^ total)) < 0).any())
+
+
+def _exact_integers(value: Any) -> Any:
+    """Convert an array to one of Python's ints, which have no limit. Return an int unchanged."""
+    return value.astype(object) if _numpy_kind(value) else value
+
+
+def _holds_only_ints(array: Any) -> bool:
+    return all(type(item) is int for item in array.__array__().flat)
 
 
 def _total(values: list[Any]) -> Any:
     """Return the sum of mapped values. Raises TypeError."""
-    if type(values[0]) in (int, float):
+    if _PLAIN_NUMBERS.issuperset(map(type, values)):
         total = sum(values)
-        if type(total) in (int, float) and total == total:
+        if total == total:
             return total
     return reduce(_added, map(_number, values))
 
 
 class Sum(FieldReducer, frozen=True):
     """The sum, using Python's `+`. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
+
+    numpy's numbers count as Python's. Its arrays are added element by element: ints exactly, and floats as float64.
 
     Floats are added in map output order, in groups that depend on the data. The result is reproducible across runs, but
     its last digit may differ from `sum()` over all values.
@@ -284,6 +336,8 @@ class Mean(FieldReducer, frozen=True):
         total, count = partial
         if type(total) is Decimal:
             return Context(prec=max(_DIGITS, len(total.as_tuple().digits))).divide(total, count)
+        if _numpy_kind(total) == "O" and _holds_only_ints(total):  # See `_exact_integers`.
+            return (total / count).astype("float64")
         return total / count
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
-from jobrunner import Count, Distinct, Job, Sum
+from jobrunner import Count, Distinct, Job, Mean, Sum, from_items
 from jobrunner.formats import tables
 from jobrunner.formats.outputs import BadOutput, StoredPart, writing
 from jobrunner.formats.registry import output_format
@@ -151,3 +151,35 @@ def test_named_tuple_round_trips_through_csv() -> None:
         y: str
 
     assert read_back("csv", [(Point(1, "a"), Point(2, "b"))]) == [((1, "a"), (2, "b"))]
+
+
+@pytest.mark.parametrize(
+    ("values", "total"),
+    [
+        ([np.array([200, 100], "uint8")] * 6, [1200, 600]),
+        ([np.array([[-100], [100]], "int8")] * 6, [[-600], [600]]),
+        ([np.array([True, False])] * 6, [6, 0]),
+        ([np.array([2**31 - 1], "int32")] * 6, [6 * (2**31 - 1)]),
+        ([np.array([2**62, -(2**62), 1])] * 6, [6 * 2**62, -6 * 2**62, 6]),
+        ([np.array([2**64 - 1, 1], "uint64")] * 6, [6 * (2**64 - 1), 6]),
+        ([np.array([60_000], "float16")] * 6, [360_000.0]),
+        ([np.array([2**24], "float32"), *[np.array([1], "float32")] * 5], [2.0**24 + 5]),
+        ([np.array([1], "uint8")] * 5 + [2**70], [2**70 + 5]),
+        ([np.float32(2**24), *[np.float32(1)] * 5], 2.0**24 + 5),
+        ([np.float16(60_000)] * 6, 360_000.0),
+        ([300, *[np.uint8(200)] * 5], 1300),
+        ([2.0**24, *[np.float32(1)] * 5], 2.0**24 + 5),
+    ],
+)
+def test_sum_and_mean_of_narrow_types_are_exact(values: list[Any], total: Any) -> None:
+    mean = (np.array(total, object) / 6).tolist() if isinstance(total, list) else total / 6
+    for reducer, expected in ((Sum(), total), (Mean(), mean)):
+        job = Job(map=lambda value: [("key", value)], reduce=reducer)
+        for mappers in (1, 3):
+            [(_, result)] = run_inline(job, values, mappers=mappers)
+            assert np.asarray(result).tolist() == expected
+    rows = from_items([{"key": 0, "value": value} for value in values])
+    [row] = rows.groupby("key").aggregate(total=Sum("value"), mean=Mean("value")).collect(inline=True)
+    assert np.asarray(row["total"]).tolist() == total
+    assert np.asarray(row["mean"]).tolist() == mean
+    assert np.asarray(row["mean"]).dtype != object
