@@ -21,6 +21,7 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.ids import parse_job_id
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
+from jobrunner.spec.params import Params
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import plain_url
 
@@ -114,17 +115,23 @@ def _parse_items(name: str, value: object) -> object:
     return check_items(value)
 
 
-def _parse_params(name: str, value: object) -> dict[str, str]:
+def _parse_params(name: str, value: object) -> Params:
     if not isinstance(value, Mapping):
         raise _invalid(name, value, "names with values, as a dict")
-    params = {str(key): str(text) for key, text in value.items() if text is not None}
+    params = {str(key): _parameter(given) for key, given in value.items() if given is not None}
     if len(params) > _PARAMS_MAX:
         raise SpecError(f"{name}: found {len(params)} parameters, allowed: at most {_PARAMS_MAX}")
     for key in params:
         if not re.fullmatch(r"[\w-]+", key):
             raise _invalid(name, key, "a name made of letters, digits, _ and -")
-    check_utf8(name, params.values())
+    check_utf8(name, map(str, params.values()))
     return params
+
+
+def _parameter(value: object) -> str | bool:
+    if type(value).__name__ in ("bool", "bool_"):  # Python's or numpy's.
+        return bool(value)
+    return str(value)
 
 
 def _parse_name(name: str, value: object) -> str:

@@ -348,7 +348,8 @@ def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resum
     if reason.traceback:
         error.__cause__ = WorkerTraceback(reason.traceback)
         # IPython calls this hook instead of printing jobrunner's internal frames.
-        lines = [reason.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *error.__notes__]
+        notes = getattr(error, "__notes__", ())
+        lines = [reason.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *notes]
         error.__dict__["_render_traceback_"] = partial(list, lines)
 
 

@@ -25,6 +25,7 @@ from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
 from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
+from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import FileRange, InputPlan
 from jobrunner.storage.listing import Listing
 
@@ -41,7 +42,7 @@ def sample_cuts(
     *,
     reducers: int,
     job: JobId,
-    params: dict[str, str],
+    params: Params,
     whole_files: bool,
 ) -> list[bytes]:
     """Return the encoded first key of each partition but the first. Runs the map function in this process.
@@ -62,7 +63,7 @@ def cuts_of_sample(
     *,
     reducers: int,
     job: JobId,
-    params: dict[str, str],
+    params: Params,
 ) -> list[bytes]:
     """Map a sample in one task, and return the cut points of its keys. Raises SpecError."""
     try:

@@ -557,7 +557,7 @@ def _plan(
         user=request.options["user"] or this_user(),
         slots=slots() if foldable and not has_one_map else 0,
         uncut=unsplittable,
-        shown_params=mask_params(spec.params),
+        shown_params=mask_params({name: str(value) for name, value in spec.params.items()}),
         command=request.command,
         shown_sources=_shown_sources(spec),
         brings_files=bool(job.files or job.archives or job.requirements or job.keeps_processes),

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, count, islice, repeat
 from operator import itemgetter
-from types import GeneratorType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, ClassVar, Self
 
 import msgspec
@@ -28,11 +28,12 @@ from jobrunner.formats.text import WHOLE_LINE
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Stream
 from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.functions.user_function import UserFunction, items_of, with_limits
+from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, with_limits
 
 _BATCH_RECORDS = 4_096  # The default size of a batch that is made from records, and of a list that is made from one.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
+_UNAWAITED = frozenset({CoroutineType, AsyncGeneratorType})
 
 
 class Operator(msgspec.Struct, frozen=True):
@@ -115,6 +116,7 @@ def records_of(result: Any, method: str) -> Iterable[Any]:
         return result or ()
     if isinstance(result, pa.RecordBatch | pa.Table):
         return _records_in(iter(_batches_in(result)))
+    _refuse_unawaited(result, method)
     is_one = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
     if is_one or not isinstance(result, Iterable) or hasattr(result, "columns"):
         raise Fatal(
@@ -122,6 +124,15 @@ def records_of(result: Any, method: str) -> Iterable[Any]:
             "yield them, or return a list"
         )
     return items_of(result)
+
+
+def _refuse_unawaited(result: object, method: str) -> None:
+    """Raise Fatal if a function has only called an async function, whose body has therefore not run."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise Fatal(f"{method}: the function returned a coroutine: {AWAIT_IT}")
+    if isinstance(result, AsyncGeneratorType):
+        raise Fatal(f"{method}: the function returned an async generator: {AWAIT_IT}")
 
 
 def _batches_in(table: Any) -> list[Any]:
@@ -196,12 +207,16 @@ class Map(Apply, frozen=True):
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
         for record in items:
             try:
-                yield call(record)
+                result = call(record)
+                if type(result) in _UNAWAITED:
+                    _refuse_unawaited(result, self.method)
+                yield result
             except Exception as error:
                 blame(error, record)
                 raise
 
     def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+        _refuse_unawaited(result, self.method)
         return (result,)
 
 
@@ -222,9 +237,7 @@ class Filter(Apply, frozen=True):
         return (record,) if self._is_true(result) else ()
 
     def _is_true(self, result: Any) -> bool:
-        if inspect.iscoroutine(result):  # It would keep every record.
-            result.close()
-            raise Fatal("filter: the function returned a coroutine: define it with `async def`, and await this")
+        _refuse_unawaited(result, self.method)  # It would keep every record.
         return bool(result)
 
 
@@ -278,6 +291,7 @@ class MapBatches(Apply, frozen=True):
             return chain.from_iterable(map(self.several, result))
         if result is None or isinstance(result, pa.RecordBatch | pa.Table):
             return () if result is None else _batches_in(result)
+        _refuse_unawaited(result, self.method)
         raise Fatal(
             f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow.Table, a RecordBatch or "
             "None; pyarrow.table() converts a dict of columns or a DataFrame"

@@ -8,6 +8,7 @@ import copy
 import os
 import re
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -21,7 +22,7 @@ from jobrunner.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId
-from jobrunner.spec.params import MISSING, TASK_NUMBER, TaskParams, asked
+from jobrunner.spec.params import MISSING, TASK_NUMBER, Params, TaskParams, asked
 from jobrunner.spec.stage_counters import refutation_counter, suspicion_counter
 
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
@@ -69,8 +70,8 @@ class AsyncCall(msgspec.Struct):
     """The context of one call of an async function, whose task has read further records in the meantime."""
 
     split: SplitInfo | SharedSplit | None
-    # Rows for named outputs, which are written in the order of the input. None once the call's turn is over.
-    named_rows: list[tuple[str, Any]] | None = msgspec.field(default_factory=list)
+    # Rows for named outputs, which are written in the order of the input. None once the call has returned.
+    named_rows: deque[tuple[str, Any]] | None
 
 
 current_call: ContextVar[AsyncCall | None] = ContextVar("current_call", default=None)
@@ -84,7 +85,9 @@ class Counter(msgspec.Struct):
 
     def add(self, amount: int = 1) -> None:
         """Add an integer amount. Raises Fatal if it has a fractional part."""
-        self.value += amount if type(amount) is int else self.whole(amount)
+        if type(amount) is not int:
+            amount = self.whole(amount)
+        self.value += amount  # With a call in this statement, another thread's addition could be lost.
 
     def whole(self, amount: Any) -> int:
         """Convert an amount to int. Raises Fatal if it has a fractional part."""
@@ -110,8 +113,8 @@ class NamedOutput(msgspec.Struct, frozen=True):
         the name is not declared, or if a combine or partition function calls this.
         """
         call = current_call.get()
-        if call is not None and call.named_rows is not None:
-            call.named_rows.append((self.name, copy.deepcopy(row)))
+        if call is not None and (rows := call.named_rows) is not None:
+            rows.append((self.name, copy.deepcopy(row)))
         else:
             task().write_named(self.name, row)
 
@@ -125,7 +128,7 @@ class Task:
     """The attempt running in this process."""
 
     attempt_id: AttemptId
-    param_texts: InitVar[dict[str, str]]
+    given_params: InitVar[Params]
     scratch: str  # Path of `scratch_directory`, which is created on first use.
     on_progress: Callable[[], None] = lambda: None
     counters: dict[str, Counter] = field(default_factory=dict)
@@ -139,13 +142,13 @@ class Task:
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     _progress_at: float = field(default=0.0, init=False)
 
-    def __post_init__(self, param_texts: dict[str, str]) -> None:
-        self.parameters = TaskParams(param_texts)
+    def __post_init__(self, given_params: Params) -> None:
+        self.parameters = TaskParams(given_params)
         self._progress_at = self.clock()  # The agent already counts the start as progress.
 
     @property
-    def params(self) -> dict[str, str]:
-        """A copy of all job parameters, as strings."""
+    def params(self) -> Params:
+        """A copy of all job parameters, as `param` returns them without a default."""
         return dict(self.parameters.read_all())
 
     @property
@@ -223,7 +226,7 @@ class Task:
                 )
             if name != name.encode(errors="replace").decode():
                 raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8; use ascii(name)")
-            known = self.counters[name] = Counter(name)
+            known = self.counters.setdefault(name, Counter(name))  # Another thread may have been first.
         return known
 
     def counted(self) -> dict[str, int]:
@@ -296,8 +299,10 @@ def named_output(name: str) -> NamedOutput:
 def param(name: str, default: Any = MISSING) -> Any:
     """Return the job parameter `name` as a string, or converted to the type of `default` if that is given.
 
-    A list, tuple or set is parsed from comma-separated values (`us,uk`) or JSON, and a dict from JSON. Raises SpecError
-    if the parameter cannot be converted, or is not set and has no default.
+    A list, tuple or set is parsed from comma-separated values (`us,uk`) or JSON, and a dict from JSON. True and False
+    from Python stay bools, and None means that the parameter is not set.
+
+    Raises SpecError if the parameter cannot be converted, or is not set and has no default.
     """
     return task().parameters.read(name, default)
 

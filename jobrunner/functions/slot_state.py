@@ -1,18 +1,19 @@
 """State that outlives a task: the attributes from `setup_slot()`, the event loop, and permits under a rate limit.
 
 It belongs to one job and one process. A slot runs its tasks one at a time, and so do `run_inline` and `replay`.
-The event loop runs on the tasks' own thread, and only while a task waits for it.
+The event loop has a thread of its own, so that calls in flight continue while a task runs its other functions.
 """
 
 import hashlib
 import inspect
 import random
+import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import MemberDescriptorType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.functions.context import task
 from jobrunner.functions.rate_limit import CONCURRENCY_MAX, CallLimits, CallSchedule, RateLimiter, Reservation
@@ -21,9 +22,77 @@ if TYPE_CHECKING:
     import asyncio
 
 Reserve = Callable[[CallLimits, int], Reservation]  # Reserves up to this many calls.
+Result = TypeVar("Result")
 
 _CANCEL_S = 5.0  # The time that cancelled coroutines get to clean up.
 _END = object()
+
+
+class LoopThread:
+    """An event loop, and the thread that runs it. Any thread may call the methods."""
+
+    def __init__(self) -> None:
+        import asyncio  # Slow to import, and most jobs do not need it.
+        from concurrent.futures import ThreadPoolExecutor
+
+        self._loop = asyncio.new_event_loop()
+        # The default size of the pool would cap the concurrency of a function that uses asyncio.to_thread().
+        self._loop.set_default_executor(ThreadPoolExecutor(CONCURRENCY_MAX + 1))
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._serve, name="jobrunner-async", daemon=True)
+        self._thread.start()
+
+    def _serve(self) -> None:
+        while not self._is_closed:
+            with suppress(KeyboardInterrupt, SystemExit):  # A coroutine has raised it, and its waiter gets it too.
+                self._loop.run_forever()
+        self._loop.close()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Call a function in the loop, with a copy of the caller's context variables."""
+        self._loop.call_soon_threadsafe(callback)
+
+    def run(self, coroutine: Coroutine[object, object, Result]) -> Result:
+        """Run a coroutine in the loop, and wait for its result."""
+        import asyncio
+
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+    def cancel(self, find_tasks: "Callable[[], Collection[asyncio.Task[Any]]]") -> None:
+        """Cancel the tasks that a function, called in the loop, returns. Wait briefly for them to clean up."""
+        if not self._is_closed:
+            self._run_briefly(_cancel(find_tasks))
+
+    def close(self) -> None:
+        """Cancel all tasks, and end the thread."""
+        import asyncio
+
+        self.cancel(asyncio.all_tasks)
+        self._run_briefly(self._loop.shutdown_asyncgens())
+        self.call_soon(self._stop)
+        self._thread.join(_CANCEL_S)
+
+    def _stop(self) -> None:
+        self._is_closed = True
+        self._loop.stop()
+
+    def _run_briefly(self, coroutine: Coroutine[object, object, None]) -> None:
+        import asyncio
+
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        if threading.current_thread() is not self._thread:  # The garbage collector may run in any thread.
+            with suppress(TimeoutError):  # User code blocks the loop, or ignores its cancellation.
+                future.result(_CANCEL_S)
+
+
+async def _cancel(find_tasks: "Callable[[], Collection[asyncio.Task[Any]]]") -> None:
+    import asyncio
+
+    tasks = set(find_tasks()) - {asyncio.current_task()}
+    for one in tasks:
+        one.cancel()
+    if tasks:
+        await asyncio.wait(tasks, timeout=_CANCEL_S)
 
 
 class SlotState:
@@ -35,7 +104,7 @@ class SlotState:
         self._attributes: dict[int, tuple[Any, dict[str, Any]]] = {}  # By id of the function, which is kept alive.
         self._limiters: dict[int, RateLimiter] = {}
         self._schedules: dict[int, CallSchedule] = {}
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop: LoopThread | None = None
 
     def set_up(self, function: Any, instance: Any, call: Callable[[Callable[[], Any]], Any]) -> None:
         """Call `setup_slot()` of the first instance of `function` with `call`, and give later ones its attributes."""
@@ -62,27 +131,11 @@ class SlotState:
         return self._schedules.setdefault(limits.group, CallSchedule()).reserve(limits.rate, wanted, time.monotonic())
 
     @property
-    def loop(self) -> "asyncio.AbstractEventLoop":
+    def loop(self) -> LoopThread:
         """The event loop. It is the same for all tasks, because connections belong to the loop that opened them."""
         if self._loop is None:
-            import asyncio  # Slow to import, and most jobs do not need it.
-            from concurrent.futures import ThreadPoolExecutor
-
-            self._loop = asyncio.new_event_loop()
-            # The default size of the pool would cap the concurrency of a function that uses asyncio.to_thread().
-            self._loop.set_default_executor(ThreadPoolExecutor(CONCURRENCY_MAX + 1))
+            self._loop = LoopThread()
         return self._loop
-
-    def run_until(self, awaitable: Awaitable[Any]) -> Any:
-        """Run the event loop until `awaitable` is done, and return its result."""
-        import asyncio
-
-        if asyncio._get_running_loop() is None:
-            return self.loop.run_until_complete(awaitable)
-        from concurrent.futures import ThreadPoolExecutor
-
-        with ThreadPoolExecutor(1) as pool:  # This thread already runs a loop, as in a notebook.
-            return pool.submit(self.loop.run_until_complete, awaitable).result()
 
     def call_in_loop(self, function: Callable[[], Any]) -> Any:
         """Call a function inside the event loop. Await a coroutine, and convert an async generator to a generator."""
@@ -94,7 +147,7 @@ class SlotState:
             except BaseException as error:  # Raised below, so that its traceback has no frames of asyncio.
                 return None, error
 
-        result, error = self.run_until(outcome())
+        result, error = self.loop.run(outcome())
         if error is not None:
             raise error
         return self._iterate(result) if inspect.isasyncgen(result) else result
@@ -106,23 +159,9 @@ class SlotState:
         while (item := self.call_in_loop(take)) is not _END:
             yield item
 
-    def cancel(self, tasks: "set[asyncio.Task[Any]]") -> None:
-        """Cancel tasks of the event loop, and let them clean up."""
-        import asyncio
-
-        if tasks and not self.loop.is_closed():
-            for one in tasks:
-                one.cancel()
-            if not self.loop.is_running():
-                self.run_until(asyncio.wait(tasks, timeout=_CANCEL_S))
-
     def close(self) -> None:
         self._attributes.clear()
         if self._loop is not None:
-            import asyncio
-
-            self.cancel(asyncio.all_tasks(self._loop))
-            self.run_until(self._loop.shutdown_asyncgens())
             self._loop.close()
 
 

@@ -45,6 +45,7 @@ _PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # Thes
 _TEXTS = (str, bytes, bytearray, memoryview)
 _CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _ONE_ROW = "for one row write `yield row`, or return [row]"
+AWAIT_IT = "define the function itself with `async def`, and await this; functools.partial() binds arguments"
 _TABLE = "a pa.RecordBatch or pa.Table"
 
 
@@ -181,7 +182,7 @@ def _remedy(result: Any, *, counted: bool) -> str | None:
     """Return a suggested fix, or None if the result is valid."""
     one = "`yield key`, or return [key]" if counted else "`yield key, value`, or return [(key, value)]"
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
-        return "define the map function itself with `async def`, and await this; functools.partial() binds arguments"
+        return AWAIT_IT
     if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
         return "only a @batch function may return tables, and they must be pyarrow tables"
     if hasattr(type(result), "model_dump"):  # Iterating over a pydantic model would yield its fields as pairs.

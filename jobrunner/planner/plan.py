@@ -22,6 +22,7 @@ from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
 from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
+from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import (
     CommitPlan,
     FileRange,
@@ -194,7 +195,7 @@ class JobPlan(CommitPlan, frozen=True):
 
     name: str
     code: Hash  # Hash of the code bundle.
-    params: dict[str, str]
+    params: Params
     splits: Splits  # One for each task of the stages that read the job's input.
     stages: list[StagePlan]  # In topological order.
     sources: tuple[InputPlan, ...]  # Indexed by `InputFile.source`.

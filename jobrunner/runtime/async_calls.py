@@ -3,22 +3,26 @@
     records ──► window: [finished] [running] [finished] [waiting for a permit] ──► results of the oldest call
 
 Three limits bound the memory: the calls in flight, the window of calls whose results have not been consumed, and the
-items that an async generator may produce ahead of the consumer. Records are read and results are consumed between runs
-of the event loop, so the code on either side may be synchronous, or use the same loop.
+items that an async generator may produce ahead of the consumer.
+
+The task's thread reads the records and consumes the results, and the slot's event loop makes the calls in another
+thread. The code on either side may therefore be slow without delaying a call. The threads share deques, and values that
+only one of them assigns.
 """
 
 import asyncio
 import inspect
-import time
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from jobrunner.formats.values.object_reuse import is_large
-from jobrunner.functions.context import PROGRESS_S, AsyncCall, current_call, task
+from jobrunner.functions.context import PROGRESS_S, AsyncCall, SharedSplit, SplitInfo, current_call, task
 from jobrunner.functions.rate_limit import RateLimiter
 from jobrunner.functions.slot_state import slot_state
 from jobrunner.functions.user_function import UserFunction
@@ -27,20 +31,20 @@ from jobrunner.runtime.user_code import RecordCursor
 CONCURRENCY = 16  # The default number of calls in flight.
 WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
 ITEMS_MAX = 256  # An async generator is paused while this many of its items are waiting.
-_PAUSE_S = 0.01  # The event loop runs at least this often, unless a single record or result takes longer.
 
 Tag = TypeVar("Tag")
+Item = TypeVar("Item")
 
 
 class _Call(msgspec.Struct, Generic[Tag], eq=False):
     tag: Tag
-    context: AsyncCall
+    split: SplitInfo | SharedSplit | None
     mark: RecordCursor | None  # The input record from which the argument comes.
-    items: list[Any] = []
+    items: deque[Any] = msgspec.field(default_factory=deque)
+    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)
     error: BaseException | None = None
     is_done: bool = False
     consumed: "asyncio.Future[None] | None" = None  # A paused generator waits for this.
-    task: "asyncio.Task[None] | None" = None
 
 
 class AsyncCalls(Generic[Tag]):
@@ -61,19 +65,30 @@ class AsyncCalls(Generic[Tag]):
         batches: bool = False,
         skips: bool = False,
     ) -> None:
-        self._function, self._returned, self._yielded, self._skips = function.call, returned, yielded, skips
+        self._function = function.call
+        self._returned = returned
+        self._yielded = yielded
+        self._skips = skips
         self._reads_input = function.whole
-        self._task, self._slot = task(), slot_state()
+        self._task = task()
+        self._loop = slot_state().loop
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
-        self._limiter = self._slot.limiter(function.limits) if function.limits.rate else None
+        self._limiter = slot_state().limiter(function.limits) if function.limits.rate else None
         self._concurrency = function.limits.concurrency or CONCURRENCY
         self._window_max = self._concurrency * (1 if batches else WINDOW_FACTOR)
         self._items_max = 1 if batches else ITEMS_MAX
+        self._changed = threading.Event()  # A call has finished, or has produced items.
+        self._unstarted: deque[tuple[_Call[Tag], Any]] = deque()  # Calls on their way to the loop, with arguments.
+        # Owned by the task's thread.
         self._window: deque[_Call[Tag]] = deque()
-        self._running = 0
-        self._has_failed = False
+        self._started = 0
+        # Owned by the event loop.
+        self._running: dict[_Call[Tag], asyncio.Task[None]] = {}  # In the order of the input.
+        self._finished = 0
+        self._is_stopped = False  # No further call may start.
         self._turn = asyncio.Lock()  # Calls take their permits in order.
-        self._changed: asyncio.Future[None] | None = None
+
+    # --- in the task's thread ---
 
     def run(self, arguments: Iterable[tuple[Tag, Any]]) -> Iterator[tuple[Tag, list[Any], BaseException | None]]:
         """Call the function for each (tag, argument), and yield (tag, items, error) in the same order.
@@ -81,27 +96,26 @@ class AsyncCalls(Generic[Tag]):
         The items of an async generator may come in several parts. Unless `skips` is set, the consumer must stop at the
         first error. While it handles a result, `task().split` and the task's cursor are those of the argument.
         """
-        window, unread, ran_at = self._window, iter(arguments), time.monotonic()
+        window = self._window
+        unread = iter(arguments)
         has_more = True
         try:
             while has_more or window:
                 if has_more and self._has_capacity:
                     has_more = self._start_next(unread)
-                elif self._is_ready(window[0]):
+                elif window and self._is_ready(window[0]):
                     yield from self._consume(window[0])
                 else:
-                    self._changed = self._slot.loop.create_future()
-                    self._slot.run_until(self._changed)
-                    ran_at = time.monotonic()
-                if time.monotonic() - ran_at > _PAUSE_S:
-                    self._slot.run_until(asyncio.sleep(0))
-                    ran_at = time.monotonic()
+                    self._changed.wait()
+                    self._changed.clear()  # Before the conditions are checked again, so that no change is missed.
         finally:
-            self._slot.cancel({call.task for call in window if call.task and not call.task.done()})
+            if window:
+                self._loop.cancel(self._stop)
 
     @property
     def _has_capacity(self) -> bool:
-        return self._running < self._concurrency and len(self._window) < self._window_max and not self._has_failed
+        in_flight = self._started - self._finished
+        return in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
 
     def _is_ready(self, call: _Call[Tag]) -> bool:
         return call.is_done or (bool(call.items) and not self._skips)
@@ -109,30 +123,55 @@ class AsyncCalls(Generic[Tag]):
     def _start_next(self, unread: Iterator[tuple[Tag, Any]]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
         for tag, argument in unread:
-            call = _Call(tag, AsyncCall(self._task.split), None if self._reads_input else self._cursor.mark())
-            call.task = self._slot.loop.create_task(self._call(call, argument))
+            call = _Call(tag, self._task.split, None if self._reads_input else self._cursor.mark())
             self._window.append(call)
-            self._running += 1
+            self._started += 1
+            self._unstarted.append((call, argument))
+            if len(self._unstarted) == 1:  # Otherwise the loop has yet to empty the deque. Waking it is expensive.
+                self._loop.call_soon(self._start_calls)
             return True
         return False
 
     def _consume(self, call: _Call[Tag]) -> Iterator[tuple[Tag, list[Any], BaseException | None]]:
-        items, call.items = call.items, []
-        if call.is_done:
+        is_done = call.is_done  # Read before the items, so that none can follow.
+        items = _take_all(call.items)
+        error = None
+        if is_done:
             self._window.popleft()
-        _complete(call.consumed)
-        before = self._task.split, self._cursor.pinned
-        self._task.split, self._cursor.pinned = call.context.split, call.mark
-        rows, call.context.named_rows = call.context.named_rows, None if call.is_done else []
-        for name, row in rows or ():
-            self._task.write_named(name, row)
-        yield call.tag, items, call.error
-        self._task.split, self._cursor.pinned = before
+            error = call.error
+        else:
+            self._loop.call_soon(partial(_resume, call))
+        if self._reads_input:  # The function itself moves the cursor.
+            yield call.tag, items, error
+        else:
+            split_before = self._task.split
+            pinned_before = self._cursor.pinned
+            self._task.split = call.split
+            self._cursor.pinned = call.mark
+            for name, row in _take_all(call.named_rows):
+                self._task.write_named(name, row)
+            yield call.tag, items, error
+            self._task.split = split_before
+            self._cursor.pinned = pinned_before
         self._task.progress()
 
+    # --- in the event loop ---
+
+    def _start_calls(self) -> None:
+        while self._unstarted:
+            call, argument = self._unstarted.popleft()
+            if not self._is_stopped:
+                self._running[call] = asyncio.create_task(self._call(call, argument))
+
+    def _stop(self) -> "list[asyncio.Task[None]]":
+        """Start no further call, and return those in flight."""
+        self._is_stopped = True
+        return list(self._running.values())
+
     async def _call(self, call: _Call[Tag], argument: Any) -> None:
+        context = AsyncCall(call.split, call.named_rows)
         if not self._reads_input:
-            current_call.set(call.context)
+            current_call.set(context)
         try:
             if self._limiter is not None:
                 await self._take_permit(self._limiter)
@@ -143,35 +182,40 @@ class AsyncCalls(Generic[Tag]):
                         await self._add(call, item)
             else:
                 call.items.extend(self._returned(await result))
-        except KeyboardInterrupt:
-            raise
+            self._task.progress()
         except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
             call.error = error
             self._cancel_after(call)
+        context.named_rows = None
+        del self._running[call]
+        self._finished += 1
         call.is_done = True
-        self._running -= 1
-        self._task.progress()
-        _complete(self._changed)
+        self._notify()
+
+    def _notify(self) -> None:
+        if not self._changed.is_set():
+            self._changed.set()
 
     async def _add(self, call: _Call[Tag], item: Any) -> None:
         call.items.extend(self._yielded(item))
         self._task.progress()
-        if call.items and not self._skips:
-            if self._window and call is self._window[0]:
-                _complete(self._changed)
-            if len(call.items) >= self._items_max or is_large(item):
-                call.consumed = self._slot.loop.create_future()
+        if self._skips:
+            return
+        self._notify()
+        if len(call.items) >= self._items_max or is_large(item):
+            while call.items:
+                call.consumed = asyncio.get_running_loop().create_future()
                 await call.consumed
 
     def _cancel_after(self, failed: _Call[Tag]) -> None:
         """Stop the calls after a failed one. Earlier ones continue, so that a retry reports the same record."""
-        if not (self._skips or self._has_failed):
-            self._has_failed = True
-            for call in reversed(self._window):
-                if call is failed:
-                    break
-                assert call.task is not None
-                call.task.cancel()
+        if self._skips or self._is_stopped:
+            return
+        self._is_stopped = True
+        for call, running in reversed(self._running.items()):
+            if call is failed:
+                break
+            running.cancel()
 
     async def _take_permit(self, limiter: RateLimiter) -> None:
         async with self._turn:
@@ -183,6 +227,11 @@ class AsyncCalls(Generic[Tag]):
                 self._task.progress()
 
 
-def _complete(future: "asyncio.Future[None] | None") -> None:
-    if future is not None and not future.done():
-        future.set_result(None)
+def _take_all(shared: deque[Item]) -> list[Item]:
+    """Remove and return the items of a deque, to which another thread may be appending."""
+    return [shared.popleft() for _ in range(len(shared))]
+
+
+def _resume(call: _Call[Tag]) -> None:
+    if call.consumed is not None and not call.consumed.done():
+        call.consumed.set_result(None)

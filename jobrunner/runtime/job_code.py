@@ -27,6 +27,7 @@ from jobrunner.runtime.loading.process_reuse import may_leave_state
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.random_numbers import seed_task
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.runtime.user_code import coroutines_awaited
 from jobrunner.storage.blobs import use_blobs
 from jobrunner.storage.filesystem import preload, use_config_dir
 
@@ -70,7 +71,8 @@ class StageCode(msgspec.Struct, frozen=True):
         if run.start.kind is TaskKind.MERGE:
             return run_merge(run, self.plan, self.step, progress, on_fetched)
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
-        done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
+        with coroutines_awaited():
+            done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
         return msgspec.structs.replace(done, counters=done.counters | import_warnings) if import_warnings else done
 
 

@@ -3,14 +3,18 @@
 import contextlib
 import importlib.util
 import os
+import re
+import sys
 import sysconfig
+import threading
 import time
 import traceback
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, compress, repeat
 from operator import length_hint
-from types import TracebackType
+from types import CoroutineType, TracebackType
 from typing import Any
 
 import msgspec
@@ -19,6 +23,7 @@ import jobrunner
 from jobrunner.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
 from jobrunner.formats.encoding import escape_surrogates
 from jobrunner.formats.inputs import BadRecord, InputChanged, RecordReader
+from jobrunner.functions.user_function import AWAIT_IT
 from jobrunner.ids import RecordPosition
 from jobrunner.protocol.values import EndCause
 
@@ -42,7 +47,9 @@ _NO_MODULE = (
     "your own modules ship with the job if an import statement names them)"
 )
 _BAD_RECORD = "(input.bad_records = skip ignores such records; keep also writes them to _bad_records/)"
+_STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _BLAMED = "__jobrunner_record__"
+_UNAWAITED = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)  # A warning filter.
 _QUICK_S = 0.001  # A faster step doubles the step size.
 _SLOW_S = 0.05  # A slower step resets the step size to 1.
 _STEP_MAX = 4_096
@@ -206,6 +213,41 @@ def name_function_in_errors(name: str, *kinds: type[BaseException]) -> Iterator[
         raise type(error)(f"{name}: {error}", **fields) from error.__cause__
 
 
+@contextmanager
+def coroutines_awaited() -> Iterator[None]:
+    """Raise Fatal after the block if synchronous code in it has dropped a coroutine, which therefore never ran.
+
+    This finds coroutines anywhere in a record, at no cost per record: Python warns when it deletes one. Async code is
+    exempt, because libraries drop coroutines harmlessly when a call is cancelled.
+    """
+    thread = threading.get_ident()
+    dropped: list[str] = []
+    previous_hook = sys.unraisablehook
+
+    def note(unraisable: "sys.UnraisableHookArgs") -> None:
+        is_unawaited = isinstance(unraisable.object, CoroutineType) and unraisable.exc_type is RuntimeWarning
+        if not is_unawaited or threading.get_ident() != thread or _is_in_event_loop():
+            previous_hook(unraisable)
+        elif not dropped:
+            dropped.append(str(unraisable.exc_value))
+
+    warnings.filters.insert(0, _UNAWAITED)  # type: ignore[attr-defined]
+    sys.unraisablehook = note
+    try:
+        yield
+    finally:
+        sys.unraisablehook = previous_hook
+        with contextlib.suppress(ValueError):  # User code has reset the filters.
+            warnings.filters.remove(_UNAWAITED)  # type: ignore[attr-defined]
+    if dropped:
+        raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_IT}")
+
+
+def _is_in_event_loop() -> bool:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None
+
+
 def original_error(error: BaseException) -> BaseException:
     """Return the error that user code raised, without wrappers.
 
@@ -254,10 +296,11 @@ def summary(error: BaseException) -> str:
 def user_traceback(error: BaseException) -> str:
     """Return the traceback, starting at the first frame outside jobrunner.
 
-    It is empty if no user code was running (as with `map=len`) and for errors about invalid results.
+    It is empty if no user code was running (as with `map=len`), for errors about invalid results, and for errors of
+    the storage that jobrunner itself uses.
     """
     foreign = first_foreign(error)
-    if foreign is None or (isinstance(error, TaskError) and not raised_by_user(error)):
+    if foreign is None or (isinstance(error, (TaskError, *_STORAGE_ERRORS)) and not raised_by_user(error)):
         return ""
     try:
         shown = traceback.TracebackException(type(error), error, foreign)
@@ -279,7 +322,7 @@ def _cause(error: BaseException) -> EndCause:
         return EndCause.FATAL
     if isinstance(error, InputChanged):
         return EndCause.INPUT_CHANGED
-    if isinstance(error, (OSError, StorageFailed, CorruptData, Refused)) and not raised_by_user(error):
+    if isinstance(error, _STORAGE_ERRORS) and not raised_by_user(error):
         return EndCause.STORAGE
     return EndCause.EXCEPTION
 

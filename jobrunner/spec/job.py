@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId, parse_job_id
+from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import IfExists, PlannedFormat
 from jobrunner.spec.setting_keys import nearest, shown_value
 
@@ -67,7 +68,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     output: Annotated[str, Meta(min_length=1)]
     reducers: Annotated[int, Meta(ge=0, le=REDUCERS_MAX)]  # For each step with a reduce; 0 if no step has one.
     if_exists: IfExists = "error"
-    params: dict[str, str] = {}
+    params: Params = {}
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.

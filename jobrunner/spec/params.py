@@ -17,6 +17,9 @@ from jobrunner.errors import SpecError
 
 MISSING: Any = object()
 
+# A parameter is text, except that a bool from Python stays one, because the text "False" is true.
+Params = dict[str, str | bool]
+
 _SET, _UNSET = "jobrunner.param.", "jobrunner.unset_param."  # Counter name prefixes.
 _SET_MAX = 200  # Parameters reported per task. All of a task's counters must fit in one message.
 _UNSET_MAX = 20  # Unset names reported per task. They are used only for spelling suggestions.
@@ -43,9 +46,9 @@ def _watch_forks() -> None:
 class TaskParams:
     """One task's view of the parameters, which tracks reads."""
 
-    def __init__(self, texts: dict[str, str]) -> None:
+    def __init__(self, given: Params) -> None:
         _watch_forks()
-        self._texts = texts
+        self._given = given
         self._read: set[str] = set()
         self._unset: set[str] = set()
         self._values: dict[str, tuple[Any, Any]] = {}  # Cache: name -> (collection default, parsed value).
@@ -54,17 +57,18 @@ class TaskParams:
         """Return a parameter, converted to the type of `default`. Raises SpecError."""
         if name not in asked:
             asked.add(name if isinstance(name, str) and len(asked) < _ASKED_MAX else ALL)
-        if name not in self._texts:
+        if name not in self._given:
             if default is MISSING:
-                known = ", ".join(sorted(self._texts)) or "none"
+                known = ", ".join(sorted(self._given)) or "none"
                 raise SpecError(f"param {name!r} is not set and has no default (set: {known})", key=f"params.{name}")
-            if self._texts and len(self._unset) < _UNSET_MAX:
+            if self._given and len(self._unset) < _UNSET_MAX:
                 self._unset.add(name)
             return default
         self._read.add(name)
-        text, kind = self._texts[name], type(default)
         if default is MISSING or default is None or isinstance(default, str):
-            return text
+            return self._given[name]
+        text = str(self._given[name])
+        kind = type(default)
         if kind is int or kind is float or not _is_collection(default):
             return _scalar(name, text, kind)
         known_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
@@ -73,22 +77,22 @@ class TaskParams:
             self._values[name] = default, value
         return value
 
-    def read_all(self) -> dict[str, str]:
-        """Return all parameters as strings, and mark them as read."""
+    def read_all(self) -> Params:
+        """Return all parameters without conversion, and mark them as read."""
         asked.add(ALL)
-        self._read.update(self._texts)
-        return self._texts
+        self._read.update(self._given)
+        return self._given
 
     def counters(self) -> dict[str, int]:
         """Return a counter per parameter (1 if it was read, else 0), and one per unset name that was requested."""
-        names = [name for name in self._texts if _NAME.fullmatch(name)][:_SET_MAX]
+        names = [name for name in self._given if _NAME.fullmatch(name)][:_SET_MAX]
         unset = sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name))
         return {_SET + name: int(name in self._read) for name in names} | {_UNSET + name: 1 for name in unset}
 
 
-def with_current_parameters(counters: Mapping[str, int], texts: Mapping[str, str]) -> dict[str, int]:
+def with_current_parameters(counters: Mapping[str, int], given: Params) -> dict[str, int]:
     """Return the counters of a task from an earlier run, without those of parameters that are no longer set."""
-    return {name: n for name, n in counters.items() if not name.startswith(_SET) or name.removeprefix(_SET) in texts}
+    return {name: n for name, n in counters.items() if not name.startswith(_SET) or name.removeprefix(_SET) in given}
 
 
 def unread_warnings(counters: Mapping[str, int]) -> Iterator[str]:

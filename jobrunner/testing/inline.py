@@ -71,7 +71,7 @@ def run_inline(
 
     records:  Records as the input format would pass them to `map`, such as lines. If `Job.inputs` use different map
               functions or formats, pass one list per input.
-    params:   {"name": value}. Functions read the values, as strings, with `param("name")`.
+    params:   {"name": value}. Functions read the values with `param("name")`.
     mappers:  Number of splits per input, each with up to ceil(len(records) / mappers) consecutive records. The default
               exposes functions that work only if a single task sees all records.
     reducers: Number of reduce tasks. Pairs are returned in part order, exactly as a real run would write them. By

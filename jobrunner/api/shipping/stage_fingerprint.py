@@ -38,6 +38,7 @@ from jobrunner.runtime.loading.fingerprint import global_names, has_foreign_meta
 from jobrunner.runtime.loading.importing import is_main_guard, parse_module
 from jobrunner.runtime.loading.process_settings import LOOKUPS, looked_up, read_settings
 from jobrunner.runtime.loading.restore import Place
+from jobrunner.spec.params import Params
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
 _TEXTS_MAX, _TEXT_CHARS_MAX = 500, 20_000  # Larger collections and longer strings are not searched for file names.
@@ -98,10 +99,10 @@ class JobFingerprinter:
             names[number] += "'" * (seen[names[number]] - 1)
         return names
 
-    def named_files(self, code: CodeFingerprint, params: dict[str, str]) -> tuple[str, ...]:
+    def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
         """Return the data files that the functions name, directly or through a parameter that they name."""
         homes = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
-        values = (value[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
+        values = (str(value)[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
         return named_files({*code.texts, *values}, homes)
 
     def may_be_seeded(self) -> bool:

@@ -236,7 +236,7 @@ def _measured(report: Ended, run_us: int) -> Ended:
 
 def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Failed:
     failure = describe_failure(error)
-    if not failure.traceback and not isinstance(original_error(error), JobrunnerError):
+    if not failure.traceback and not isinstance(original_error(error), JobrunnerError | OSError):
         traceback.print_exception(error)  # Possibly a bug in jobrunner, so record it in the attempt's log.
     start = run.start
     return Failed(

@@ -87,3 +87,11 @@ def test_command_prints_result_and_ends_with_the_limit(books: Path, monkeypatch:
     result = CliRunner().invoke(make_app(), ["run", str(job), str(books), "--limit", "2", "--inline"])
     assert (result.exit_code, result.stdout) == (0, "0\t1\n1\t1\n"), result.output
     assert "seen" in result.stderr and "first 2 records of each source" in result.stderr.splitlines()[-1]
+
+
+def test_inline_error_without_a_record_keeps_its_message() -> None:
+    def check(batch: object) -> None:
+        raise ValueError("no price")
+
+    with pytest.raises(jr.TaskError, match="no price"):
+        jr.from_items([{"item": 1}]).map_batches(check).collect(inline=True)

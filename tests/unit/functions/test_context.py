@@ -221,3 +221,19 @@ def test_inline_run_has_split_in_first_map_only() -> None:
 def test_param_given_as_none_is_unset() -> None:
     job = Job(map=lambda line: [(line, param("day", "today"))])
     assert run_inline(job, ["a"], params={"day": None}) == [("a", "today")]
+
+
+@pytest.mark.parametrize("given", [False, True, np.False_])
+def test_bool_from_python_stays_a_bool(given: Any) -> None:
+    def read(line: str) -> Iterator[tuple[str, Any]]:
+        yield line, [param("loud"), param("loud", None), param("loud", ""), param("loud", True), task().params["loud"]]
+
+    [(_, values)] = run_inline(Job(map=read), ["a"], params={"loud": given})
+    assert [value is bool(given) for value in values] == [True] * 5
+
+
+def test_none_from_python_leaves_a_parameter_unset() -> None:
+    job = Job(map=lambda line: [(param("prefix", None), param("prefix", 3))])
+    assert run_inline(job, ["a"], params={"prefix": None}) == [(None, 3)]
+    with pytest.raises(SpecError, match="'prefix' is not set"):
+        run_inline(Job(map=lambda line: [(line, param("prefix"))]), ["a"], params={"prefix": None})

@@ -5,6 +5,7 @@ import random
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,14 @@ SQUARES = [(number, number**2) for number in NUMBERS]
 async def pause(number: int) -> None:
     for _ in range(number * 7 % 11):  # Later calls often finish first.
         await asyncio.sleep(0)
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Wait for a condition, and then long enough for the other calls to overshoot it if nothing held them."""
+    async with asyncio.timeout(60):
+        while not condition():
+            await asyncio.sleep(0.001)
+    await asyncio.sleep(0.02)
 
 
 async def returns(number: int, power: int = 2) -> Any:
@@ -89,8 +98,8 @@ def test_calls_in_flight_and_results_held_are_bounded() -> None:
             self.started += 1
             self.running += 1
             self.peak = max(self.peak, self.running)
-            for _ in range(2_000 if number == 0 else 1):
-                await asyncio.sleep(0)
+            if number < 3:
+                await until(lambda: self.started >= (3 * WINDOW_FACTOR if number == 0 else 3))
             self.running -= 1
             return [("started", self.started)] if number == 0 else None
 
@@ -107,7 +116,7 @@ def test_async_generator_is_paused_and_its_values_are_captured() -> None:
 
         async def __call__(self, number: int) -> Any:
             if number == 0:
-                await pause(1)
+                await until(lambda: self.produced >= ITEMS_MAX)
                 yield "ahead", self.produced
                 return
             value = [0]
@@ -129,6 +138,72 @@ def test_blocking_calls_in_threads_reach_the_concurrency() -> None:
             await asyncio.to_thread(self.barrier.wait)
 
     assert run_inline(Job(map=Meet, concurrency=len(NUMBERS)), NUMBERS, mappers=1) == []
+
+
+@pytest.mark.parametrize("is_slow_step_first", [False, True])
+def test_calls_continue_while_another_function_blocks(tmp_path: Path, is_slow_step_first: bool) -> None:
+    """The slow function returns only once a call has noticed that it is running."""
+
+    async def fetch(number: int) -> int:
+        if number == (0 if is_slow_step_first else 1):
+            await until((tmp_path / "blocking").exists)
+            (tmp_path / "noticed").touch()
+        return number
+
+    def embed(number: int) -> int:
+        if number == (1 if is_slow_step_first else 0):
+            (tmp_path / "blocking").touch()
+            asyncio.run(until((tmp_path / "noticed").exists))
+        return number
+
+    steps = (embed, fetch) if is_slow_step_first else (fetch, embed)
+    numbers = jr.from_items(range(4)).map(steps[0]).map(steps[1])
+    assert numbers.collect(inline=True, mappers=1) == [0, 1, 2, 3]
+
+
+def test_counter_is_exact_when_async_and_plain_functions_share_it() -> None:
+    def count(number: int) -> int:
+        for _ in range(2_000):
+            counter("both").add()
+        return number
+
+    async def count_later(number: int) -> int:
+        return count(number)
+
+    counted: dict[str, int] = {}
+    job = jr.read_text("in").map(count_later).map(count).to_job()
+    run_inline(job, map(str, NUMBERS), counters=counted)
+    assert counted == {"both": 4_000 * len(NUMBERS)}
+
+
+def test_inline_run_leaves_no_thread() -> None:
+    run_inline(Job(map=yields), NUMBERS)
+    assert "jobrunner-async" not in [thread.name for thread in threading.enumerate()]
+
+
+async def forgets_to_await(number: int) -> Any:
+    return returns(number)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda numbers: numbers.map(lambda number: returns(number)),
+        lambda numbers: numbers.map(lambda number: yields(number)),
+        lambda numbers: numbers.map(forgets_to_await),
+        lambda numbers: numbers.map(lambda number: {"result": returns(number)}),
+        lambda numbers: numbers.flat_map(lambda number: returns(number)),
+        lambda numbers: numbers.flat_map(lambda number: [returns(number)]),
+        lambda numbers: numbers.filter(lambda number: returns(number)),
+        lambda numbers: numbers.filter(lambda number: [returns(number)]),
+        lambda numbers: numbers.groupby(abs).map_groups(lambda key, group: returns(key)),
+        lambda numbers: numbers.groupby(abs).map_groups(lambda key, group: [returns(key)]),
+    ],
+)
+def test_coroutine_that_never_runs_fails_the_job(step: Any) -> None:
+    with pytest.raises(jr.TaskError, match="async def"):
+        step(jr.from_items(range(4))).count(inline=True)
 
 
 async def fails(number: int) -> Any:

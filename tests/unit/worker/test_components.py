@@ -326,6 +326,11 @@ def test_cause_distinguishes_user_errors_from_storage_errors(error: BaseExceptio
     assert user_code.describe_failure(error).cause is cause
 
 
+def test_storage_error_has_a_traceback_only_if_user_code_raised_it() -> None:
+    assert user_code.describe_failure(raised_by_arrow()).traceback == ""
+    assert "raise error" in user_code.describe_failure(raised(OSError(28, "full"))).traceback
+
+
 def test_failure_has_position_and_user_frames() -> None:
     """`status` prints these, and jobrunner's own frames are of no use to the user."""
     place = RecordPosition("/in.txt", 17)
