@@ -189,13 +189,13 @@ async def forgets_to_await(number: int) -> Any:
 @pytest.mark.parametrize(
     "step",
     [
-        lambda numbers: numbers.map(lambda number: returns(number)),
-        lambda numbers: numbers.map(lambda number: yields(number)),
+        lambda numbers: numbers.map(lambda number: returns(number, 3)),
+        lambda numbers: numbers.map(lambda number: yields(number + 1)),
         lambda numbers: numbers.map(forgets_to_await),
         lambda numbers: numbers.map(lambda number: {"result": returns(number)}),
-        lambda numbers: numbers.flat_map(lambda number: returns(number)),
+        lambda numbers: numbers.flat_map(lambda number: returns(number, 3)),
         lambda numbers: numbers.flat_map(lambda number: [returns(number)]),
-        lambda numbers: numbers.filter(lambda number: returns(number)),
+        lambda numbers: numbers.filter(lambda number: returns(number, 3)),
         lambda numbers: numbers.filter(lambda number: [returns(number)]),
         lambda numbers: numbers.groupby(abs).map_groups(lambda key, group: returns(key)),
         lambda numbers: numbers.groupby(abs).map_groups(lambda key, group: [returns(key)]),
