@@ -307,6 +307,9 @@ class TaskOptions(TypedDict, total=False):
     requirements: Annotated[
         str | PathLike[str] | Sequence[str], Option(_OF_JOB, "A requirements file, or a list of its lines.", ())
     ]
+    depends_on: Annotated[
+        Sequence[str | PathLike[str]], Option(_OF_JOB, "Files or URLs whose change makes `resume` rerun all tasks.", ())
+    ]
     cpus: Annotated[float | None, Option(_OF_JOB, "CPUs per task.", shown_default="one slot's share")]
     memory: Annotated[
         int | str | None, Option(_OF_JOB, 'Memory per task, such as "4GiB".', shown_default="one slot's share")

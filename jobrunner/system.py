@@ -29,6 +29,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
+from jobrunner.hash_seed import SEED_VARIABLE, environment_with_hash_seed
+
 LINUX = sys.platform == "linux" and os.environ.get("JOBRUNNER_PORTABLE", "") in ("", "0")
 if not LINUX:
     try:
@@ -67,16 +69,19 @@ def _libc() -> Any:
 # --- starting and terminating processes -------------------------------------------------------------------------------
 
 
-def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = ()) -> int:
+def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = (), may_fork: bool = True) -> int:
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
     The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
-    fork if `can_fork`, and a fresh interpreter otherwise.
+    fork if `may_fork` and `can_fork`, and otherwise a fresh interpreter. That has the hash seed of tasks, unless it
+    stands in for a fork of a process whose seed is known.
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    if not can_fork():
-        return os.posix_spawn(sys.executable, _python_command(main), {**os.environ, "PYTHONHASHSEED": _hash_seed()})
+    if not (may_fork and can_fork()):
+        inherits_seed = may_fork and os.environ.get(SEED_VARIABLE, "").isdecimal()
+        environment = os.environ if inherits_seed else environment_with_hash_seed()
+        return os.posix_spawn(sys.executable, _python_command(main), environment)
     _libc()
     pid = os.fork()
     if pid == 0:
@@ -119,13 +124,6 @@ def _python_command(main: Callable[[], None]) -> list[str]:
 def _inherit_socket(fd: int) -> socket.socket:
     os.set_inheritable(fd, False)
     return socket.socket(fileno=fd)
-
-
-@cache
-def _hash_seed() -> str:
-    """Return one hash seed for all children, as forks would have, so that retries iterate over sets identically."""
-    seed = os.environ.get("PYTHONHASHSEED", "")
-    return seed if seed.isdecimal() else str(int.from_bytes(os.urandom(4)))
 
 
 def parent_death_hook() -> Callable[[], None]:

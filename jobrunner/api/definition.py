@@ -208,6 +208,7 @@ class JobDefinition:
     files: Sequence[str | PathLike[str]] = ()
     archives: Sequence[str | PathLike[str]] = ()
     requirements: str | PathLike[str] | Sequence[str] = ()
+    depends_on: Sequence[str | PathLike[str]] = ()
     on_error: Literal["fail", "skip", "keep"] = "fail"
     cpus: float | None = None
     memory: int | str | None = None
@@ -246,8 +247,8 @@ class JobDefinition:
                 raise SpecError(f"input_format: found {source.format}, allowed: 'text', because {name} reads text")
             if is_batch(source.map) and cast(InputFormat, source.format).one_record_per_file:
                 raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
-        for key, paths in (("files", self.files), ("archives", self.archives)):
-            if isinstance(paths, str | bytes) or not all(isinstance(path, str | PathLike) for path in paths):
+        for key, paths in (("files", self.files), ("archives", self.archives), ("depends_on", self.depends_on)):
+            if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
                 raise _invalid(key, paths, "a list of paths")
         roots = {stage.step for stage in self._graph if not stage.parents}
         for number, step in enumerate(self.chain[1:], 2):

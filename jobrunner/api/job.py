@@ -40,6 +40,8 @@ class Job(JobDefinition):
                    Relative paths are resolved against the current directory or the job file's directory.
     archives:      Like `files`, but each is extracted into a directory named after the archive.
     requirements:  Path of a requirements.txt, or a list of its lines. Each worker installs the packages once.
+    depends_on:    Files, directories, globs or URLs that the functions read through native code or other programs. A
+                   run with `resume` reuses no task after one of them has changed. They are not shipped.
     cpus, memory:  Resource request of each map and reduce task, such as 4 and "8GiB" (or a byte count). Defaults to one
                    slot's share; a task that requests more occupies several slots.
     gpus:          Number of GPUs per task. CUDA_VISIBLE_DEVICES restricts each task to its own.

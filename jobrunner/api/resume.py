@@ -181,7 +181,7 @@ class Resumption:
         return planned
 
     def read_code(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
-        """Fingerprint the job's functions, before the submitter runs any of them."""
+        """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
             self._code = JobCodeFingerprints(job, snapshot, code)
 
@@ -259,6 +259,11 @@ class JobCodeFingerprints:
         written = {f"format of output {node.output}": formats.get(node.output) for node in nodes if node.output}
         self._side_stage = self.fingerprinter.of(named | written, functions)
         self._classes = self.fingerprinter.class_names()
+        self._dependencies: dict[str, str] = {}
+        if job.depends_on:
+            from jobrunner.api.shipping.dependencies import dependency_versions
+
+            self._dependencies = dependency_versions(job)
 
     def added_to(self, plan: JobPlan, history: "History | None") -> JobPlan:
         """Return the plan with its fingerprints, and with the class numbers of the rows in `history`."""
@@ -269,6 +274,7 @@ class JobCodeFingerprints:
         }
         shared["a shipped file"] = digest(bundle.files)
         shared["the requirements"] = digest(bundle.requirements)
+        shared |= self._dependencies
         fingerprints: list[Fingerprint] = []
         sides = {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
         for (name, source), code in [*self.stages.items(), *sides.items()]:

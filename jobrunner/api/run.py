@@ -21,6 +21,7 @@ from jobrunner.api.exclusive import exclusive
 from jobrunner.api.handle import ENDED, JobHandle, JobResult, add_resume_note, result_for_python
 from jobrunner.api.submission import JobRequest, make_request, prepare, send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.hash_seed import has_hash_seed
 from jobrunner.host import default_slots
 from jobrunner.protocol.client import JobState, JobStatus, Keeping
 from jobrunner.protocol.values import ResourceRequest
@@ -76,7 +77,7 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
             end = run_embedded(on_ray, built, notebook_progress())
         return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
     with exclusive():  # The workers inherit the working directory.
-        launcher = prefork_embedded()
+        launcher = prefork_embedded(may_fork_tasks=_needs_own_hash_seed(job))
     try:
         settings = resolve_settings(launch["settings"])
         request = make_request(job, **options)
@@ -89,6 +90,16 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
         built = prepare_embedded(cluster, job, request, settings, workers=workers, slots=slots)
         end = run_embedded(cluster, built, notebook_progress())
     return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
+
+
+def _needs_own_hash_seed(job: JobDefinition) -> bool:
+    """Return whether tasks must be forks of this program, because they may compare their `hash()` with its values.
+
+    Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.
+    """
+    from jobrunner.api.shipping.hash_calls import calls_hash
+
+    return not has_hash_seed() and calls_hash(job)
 
 
 def prepare_embedded(

@@ -16,9 +16,20 @@ lazily to keep `jobrunner --help` fast.
 Job validation and planning belong in `api`, and cluster startup in `cluster`.
 """
 
+import os
+import sys
+
+from jobrunner.hash_seed import restart_with_hash_seed
+
+# These import a job, whose globals must agree with what its tasks compute, or fork the processes that run tasks.
+_NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
+_PROGRAMS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Another program cannot safely start again.
+
 
 def main() -> None:
     """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
+    if _NEED_HASH_SEED.intersection(sys.argv[1:2]) and sys.argv[0].endswith(_PROGRAMS):
+        restart_with_hash_seed()
     from jobrunner.cli.stdio import escape_unprintable, ignore_stderr_errors, open_closed
     from jobrunner.gc_pause import gc_paused
 

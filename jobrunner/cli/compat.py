@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 # `limit` could not limit a `mapper_raw`, which reads its file itself.
 _REPLACED = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
-    "rate_limit", "resume", "ignore_code_changes", "limit",
+    "rate_limit", "resume", "ignore_code_changes", "depends_on", "limit",
 )  # fmt: skip
 _MRJOB = Extra("mrjob", ("mrjob", "pipes", "distutils"))
 

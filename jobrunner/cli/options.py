@@ -128,6 +128,14 @@ def _job_overrides(
     requirements: Annotated[
         str | None, typer.Option("--requirements", metavar="FILE", help="Requirements file to install on the workers.")
     ] = None,
+    depends_on: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--depends-on",
+            metavar="URL",
+            help="File, directory or glob whose change makes --resume rerun all tasks. Repeatable.",
+        ),
+    ] = None,
     cpus: Annotated[
         float | None, typer.Option("--cpus", metavar="N", help="CPUs per task.  [default: one slot's share]")
     ] = None,

@@ -116,7 +116,6 @@ def _master_config(directory: ClusterDir, master_id: int) -> "MasterConfig":
         MemberId(directory.master(master_id).member),
         directory.members(),
         settings,
-        directory.file.hash_seed,
         directory.file.slots,
     )
 
@@ -271,8 +270,6 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
     directory = ClusterDir.read(config.parent)
     if number is not None and number < 0:
         raise SpecError(f"--id: found {number}, allowed: 0 and above")
-    if os.environ.get("PYTHONHASHSEED") != str(directory.file.hash_seed):
-        _restart_worker(directory, config, number, options)
     start_logging()
     from jobrunner.worker.process.forkserver import start_fork_server
 
@@ -282,7 +279,7 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
     chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
     if status == RESTART_STATUS:
-        _restart_worker(directory, config, chosen, options)
+        _restart_worker(config, chosen, options)
     return status
 
 
@@ -296,14 +293,12 @@ def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping
     return override_section(settings, "worker", options, environ)
 
 
-def _restart_worker(
-    directory: ClusterDir, config: Path, number: int | None, options: Mapping[str, str | int | None]
-) -> None:
-    """Re-exec this worker with the cluster's PYTHONHASHSEED."""
+def _restart_worker(config: Path, number: int, options: Mapping[str, str | int | None]) -> None:
+    """Replace this process with a new worker."""
     argv = [sys.executable, "-m", "jobrunner", "worker", "--config", str(config)]
     for name, value in {"id": number, **options}.items():
         argv += [f"--{name}", str(value)] if value is not None else []
-    os.execve(sys.executable, argv, {**os.environ, "PYTHONHASHSEED": str(directory.file.hash_seed)})
+    os.execv(sys.executable, argv)
 
 
 def _claim_number(directory: ClusterDir, wanted: int | None) -> int:

@@ -99,7 +99,6 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     """The content of cluster.json."""
 
     cluster_id: str
-    hash_seed: int  # PYTHONHASHSEED for all workers, so that a retried task produces the same output.
     masters: list[Daemon]
     workers: list[Daemon]
     slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
@@ -108,13 +107,10 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     commit_quorum: int = 0
 
     @classmethod
-    def new(
-        cls, settings: Settings, masters: list[Daemon], *, slots: int, hash_seed: int | None = None
-    ) -> "ClusterFile":
+    def new(cls, settings: Settings, masters: list[Daemon], *, slots: int) -> "ClusterFile":
         """Return the file of a new cluster, with a random id and no workers."""
-        seed = random.SystemRandom().randrange(1, 1 << 32) if hash_seed is None else hash_seed
         section = settings.cluster
-        return cls(uuid.uuid4().hex, seed, masters, [], slots, None, section.consensus, section.commit_quorum)
+        return cls(uuid.uuid4().hex, masters, [], slots, None, section.consensus, section.commit_quorum)
 
     @property
     def rules(self) -> Rules:
@@ -297,7 +293,6 @@ def create_cluster_dir(
     *,
     workers: int,
     slots: int,
-    hash_seed: int | None = None,
     addresses: Sequence[str] = (),
     begin: Callable[[ClusterDir], None] = lambda made: None,
 ) -> ClusterDir:
@@ -327,7 +322,7 @@ def create_cluster_dir(
     masters = [
         Daemon(n, address, _argv("master", path, n), member=uuid.uuid4().hex) for n, address in enumerate(addresses)
     ]
-    file = ClusterFile.new(settings, masters, slots=slots, hash_seed=hash_seed)
+    file = ClusterFile.new(settings, masters, slots=slots)
     directory = ClusterDir(path, file, secrets.token_hex(32))
     for port in ports:
         add_worker(directory, port=port)

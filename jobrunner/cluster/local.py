@@ -30,6 +30,7 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.discovery import connect_masters
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
+from jobrunner.hash_seed import environment_with_hash_seed
 from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.rpc.client import MasterClient
 from jobrunner.runtime.loading.importing import refuse_during_import
@@ -152,7 +153,7 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     daemon.move_to(cluster.path)
     home = cluster.path / f"{role}-{daemon.id}"
     home.mkdir(mode=0o700, exist_ok=True)
-    env = {**os.environ, "PYTHONHASHSEED": str(cluster.file.hash_seed)}
+    env = environment_with_hash_seed()  # Spares a worker a restart.
     with open(home / f"{role}.log", "ab") as log:
         process = subprocess.Popen(
             ["/bin/sh", "-c", _ONCE_RECORDED, "sh", *daemon.argv],

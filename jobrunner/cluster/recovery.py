@@ -124,7 +124,7 @@ class Recovery:
         about = BackupInfo(
             cluster_id=self.cluster.cluster_id, member=log.identity.member, index=log.last_index,
             epoch=_highest_term(self.masters), made_ms=wall_ms(), complete=self.has_quorum, masters=len(file.masters),
-            hash_seed=file.hash_seed, slots=file.slots, settings=dump_toml(self.settings),
+            slots=file.slots, settings=dump_toml(self.settings),
         )  # fmt: skip
         return Backup(about, encode_state(replayed.state))
 
@@ -184,7 +184,6 @@ def restore_cluster(
         settings,
         workers=workers,
         slots=about.slots,
-        hash_seed=about.hash_seed,
         addresses=addresses,
         begin=begin,
     )

@@ -29,8 +29,7 @@ class MasterConfig(msgspec.Struct, frozen=True):
     member: MemberId
     members: dict[MemberId, tuple[int, str]]
     settings: Settings
-    hash_seed: int = 0  # This field and the next are only stored in backups, for the workers of a new group.
-    slots: int = 1
+    slots: int = 1  # Only stored in backups, for the workers of a new group.
 
     @property
     def address(self) -> str:

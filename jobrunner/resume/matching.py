@@ -187,6 +187,7 @@ class _Matcher:
                 self._kept.setdefault(attempt.stage, {}).setdefault(keys[attempt.partition], []).append(task)
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
+        self._doubtful: set[str] = set()  # The stages that may have read files unobserved, and their descendants.
         self._fingerprint, self._latest_fingerprint = _fingerprints(run), _fingerprints(history.latest)
         self._changed = {
             id: {name for name in {*run.values, *one.values} if run.values.get(name) != one.values.get(name)}
@@ -200,14 +201,19 @@ class _Matcher:
         reads = self._reads[stage.name] = set(inherited)
         result.opened = result.opened.union(*(self._opened[edge.source] for edge in stage.inputs))
         opened = self._opened[stage.name] = set(result.opened)
+        follows_doubt = any(edge.source in self._doubtful for edge in stage.inputs)
+        if follows_doubt or any(task.record.doubt for tasks in kept.values() for task in tasks):
+            self._doubtful.add(stage.name)
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         for partition, key in enumerate(keys):
             reason = "they did not finish" if key in planned else self._difference(stage, partition)
             for task in kept.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
-                if len(result.opened) > _OPENED_MAX:
-                    reason = "the tasks before them opened too many files to compare"
+                if task.record.doubt:
+                    reason = task.record.doubt
+                elif follows_doubt or len(result.opened) > _OPENED_MAX:
+                    reason = "the files that the tasks before them opened cannot be compared"
                 elif objection := self._objection(task, partition, inherited):
                     reason = objection
                 elif (other := self._other_code(task, partition)) and not self._ignores_code:

@@ -48,7 +48,7 @@ class Run(Record, frozen=True):
 
 
 class Environment(Record, frozen=True):
-    """The Python version, installed packages and hashed environment variables with which tasks ran."""
+    """The Python version, hash seed, installed packages and hashed environment variables with which tasks ran."""
 
     id: str
     values: dict[str, str]
@@ -66,6 +66,7 @@ class FinishedTask(Record, frozen=True):
     reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
+    doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.
 
     @property
     def files(self) -> tuple[str, ...]:

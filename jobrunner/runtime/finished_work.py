@@ -34,19 +34,20 @@ from jobrunner.protocol.worker import MapDone, MapOutputs, OutputDone, Start
 from jobrunner.resume import records, retention
 from jobrunner.resume.records import Environment, FinishedTask, digest, encode_records
 from jobrunner.resume.stores import WORKER, DirectoryStore, Store, checkpoint_store, file_chunks, open_store
-from jobrunner.runtime import ipc
+from jobrunner.runtime import ipc, opened_files
 from jobrunner.runtime.inputs import TaskStorage
-from jobrunner.runtime.opened_files import file_version, noting_opened_files, opened
 from jobrunner.runtime.random_numbers import drawn_generators
 from jobrunner.shuffle.files.blocks import adopt_block, block_file
 from jobrunner.spec import params
 from jobrunner.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.spec.reuse_counters import rerun_counter, reused_counter
 from jobrunner.spec.settings import ResumeSection
+from jobrunner.storage.urls import is_local
 
 Done = MapDone | OutputDone
 
 _VARIABLE = "environment variable "
+_HASH_SEED = "the hash seed (PYTHONHASHSEED)"
 _NOT_KEPT = (PREFIX, WARNING_PREFIX)  # Counters that describe the attempt, not its result.
 _READS_MAX = 100  # A task that asks for more parameters depends on all of them.
 _NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because each reason is a counter.
@@ -118,11 +119,20 @@ class _Attempt(TaskStorage):
                 self._keep(replace(record, report=done), store)
                 return replace(done, counters=done.counters | marks)
         named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
-        with noting_opened_files(self._run.directory, named):
+        with opened_files.observer.observing(self._run.directory, named=named, compared=self._input_files):
             done = compute(self)
-        reads = _values_read(done, has_side_partitions=self._side_partitions > 1)
-        files = tuple(sorted(opened))
-        self._keep(FinishedTask("", "", done, input=self._input(), reads=reads, schemas=self._schemas, opened=files))
+        observed = opened_files.observer.reads
+        record = FinishedTask(
+            run="",
+            environment="",
+            report=done,
+            input=self._input(),
+            reads=_values_read(done, has_side_partitions=self._side_partitions > 1),
+            schemas=self._schemas,
+            opened=observed.files,
+            doubt=observed.doubt,
+        )
+        self._keep(record)
         return replace(done, counters=done.counters | marks) if marks else done
 
     def close(self) -> None:
@@ -166,7 +176,7 @@ class _Attempt(TaskStorage):
             if self._environment.values.get(name) != value and (name in variables or not name.startswith(_VARIABLE)):
                 raise _NotReusable(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
-            if file_version(path) != version:
+            if opened_files.file_version(path) != version:
                 is_named = len(resume.reusable[stage]) <= _NAMING_TASKS_MAX
                 raise _NotReusable(f"the file {path!r} changed" if is_named else "a file that the code opens changed")
         return store, record
@@ -185,6 +195,15 @@ class _Attempt(TaskStorage):
 
     def _is_checkpoint(self, store: Store) -> bool:
         return self._checkpoint is not None and store.url == self._checkpoint.url
+
+    def _input_files(self) -> set[str]:
+        """Return the real paths of the local files in the attempt's split, whose versions are in the task's key."""
+        plan = self._plan
+        stage = plan.find_stage(self._start.attempt.stage)
+        if stage is None or not stage.reads_splits:
+            return set()
+        files = [plan.inputs[one.file] for one in plan.splits[plan.split_of(self._start.attempt)]]
+        return {os.path.realpath(file.url) for file in files if file.split is None and is_local(file.url)}
 
     def _input(self) -> str:
         """Return a hash of the digests of the attempt's input, in the order in which it reads them."""
@@ -434,8 +453,9 @@ def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
 
 @cache
 def environment_of(variables: tuple[str, ...]) -> Environment:
-    """Describe this process's interpreter, packages and given variables. Call it once the job's code is loaded."""
+    """Describe this process's interpreter, hash seed, packages and given variables, once the job's code is loaded."""
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
+    values[_HASH_SEED] = digest(hash("jobrunner"))  # A random seed has no number, but it has an effect.
     for directory in sys.path:
         with contextlib.suppress(OSError):
             for name in sorted(name for name in os.listdir(directory or ".") if name.endswith("-info")):

@@ -27,6 +27,7 @@ from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
 from jobrunner.rpc.tls import Certificates
+from jobrunner.runtime.opened_files import Reads
 
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
@@ -94,11 +95,12 @@ class ModulesImported(IpcMessage, frozen=True):
     """The job's modules were imported successfully.
 
     Slots must not be forked from this process if `threads` exceeds 1 or the import left `open_files`, whose offsets and
-    connections the children would share.
+    connections the children would share. A later job may use the modules only while `reads` are current.
     """
 
     threads: int
     open_files: int = 0
+    reads: Reads = Reads()
 
 
 class ImportFailed(IpcMessage, frozen=True):

@@ -15,7 +15,7 @@ import msgspec
 from jobrunner import system
 from jobrunner.formats.registry import load_format, require_extras
 from jobrunner.functions.decorators import is_batch
-from jobrunner.planner.code_bundle import StepCode, open_code
+from jobrunner.planner.code_bundle import Bundle, StepCode, open_code
 from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -30,6 +30,8 @@ from jobrunner.runtime.reduce_task import run_merge, run_reduce
 from jobrunner.runtime.user_code import coroutines_awaited
 from jobrunner.storage.blobs import use_blobs
 from jobrunner.storage.filesystem import preload, use_config_dir
+
+_INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
 
 
 class StageCode(msgspec.Struct, frozen=True):
@@ -59,7 +61,7 @@ class StageCode(msgspec.Struct, frozen=True):
             return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, on_fetched))
         finally:
             if not (self.stateful or self.reuse_processes):  # No later task can remember what this one has read.
-                opened_files.opened.clear()
+                opened_files.observer.forget_tasks()
 
     def _compute(
         self,
@@ -111,10 +113,11 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     here = f"{sys.version_info.major}.{sys.version_info.minor}"
     if bundle.python != here:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
+    worker_directory = os.path.dirname(os.path.dirname(code_file))
     if bundle.requirements is not None:
         from jobrunner.runtime.loading.environment import enter_environment  # Lazy: most jobs have no requirements.
 
-        enter_environment(bundle.requirements, os.path.dirname(os.path.dirname(code_file)))
+        enter_environment(bundle.requirements, worker_directory)
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
     serve_modules(bundle)
     _check_installed(bundle.installed)
@@ -126,8 +129,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     preload([plan.output.url, *checkpoints, *(file.url for file in plan.inputs if file.split is None)])
     len(plan.splits)  # Decode the splits once, before slots are forked.
     files, directory = system.open_files(), os.getcwd() if bundle.files else ""
-    with importing():
-        steps = bundle.load()
+    steps = _import_steps(bundle, worker_directory)
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
     if plan.resume is not None:
@@ -143,6 +145,15 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
+
+
+def _import_steps(bundle: Bundle, worker_directory: str) -> list[StepCode]:
+    """Import the job's modules, and note the files that they read. Later jobs with the same code may share them."""
+    is_inherited = any(module.name in sys.modules for module in bundle.modules)
+    with importing(), opened_files.observer.observing(worker_directory):
+        steps = bundle.load()
+    opened_files.observer.end_import(doubt=_INHERITED if is_inherited else "")
+    return steps
 
 
 def load_plan(plan_file: str) -> JobPlan:

@@ -99,9 +99,8 @@ class Cluster:
         for daemon in self._directory.file.masters:
             self._directory.init_master(daemon.id)
             home = self._directory.path / f"master-{daemon.id}"
-            env = {**os.environ, "PYTHONHASHSEED": str(self._directory.file.hash_seed)}
             self.dirs.append(home)
-            self.procs.append(Proc(daemon.argv, home / "master.log", env))
+            self.procs.append(Proc(daemon.argv, home / "master.log", dict(os.environ)))
         self._client: Client | None = None
 
     def version(self) -> str:

@@ -74,8 +74,7 @@ class Proxy:
 def worker_behind(proxy: Proxy, cluster: LocalCluster) -> Iterator["subprocess.Popen[bytes]"]:
     """Start a standalone worker that reaches the masters through the proxy."""
     words = ["worker", "--config", str(cluster.directory / "cluster.toml"), "--id", "9"]
-    env = {**os.environ, "PYTHONHASHSEED": str(cluster.cluster.file.hash_seed),
-           "ROUTES": ",".join(f"{real}={here}" for real, here in proxy.routes.items())}  # fmt: skip
+    env = {**os.environ, "ROUTES": ",".join(f"{real}={here}" for real, here in proxy.routes.items())}
     (cluster.directory / "worker-9").mkdir()
     with open(cluster.directory / "worker-9" / "worker.log", "wb") as log:
         process = subprocess.Popen([sys.executable, "-c", CUT_WORKER, *words], env=env, stdout=log, stderr=log)

@@ -100,7 +100,7 @@ class Project:
         linecache.clearcache()
         environment_of.cache_clear()
         params.asked.clear()
-        opened_files.opened.clear()
+        opened_files.observer.reset()
         random_numbers._generators.clear()
 
     def plan(self, settings: dict[str, Any] | None = None, *, slots: int = 2, **options: Any) -> tuple[Any, JobPlan]:

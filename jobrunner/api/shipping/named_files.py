@@ -1,4 +1,4 @@
-"""The data files that a stage's code names. A native library may read them without Python's `open`.
+"""The data files that a stage's code names. A native library may read them without raising an audit event.
 
 Tasks record these files as if they had opened them (see `runtime/opened_files.py`). Only the suffixes of data and model
 files count, so that a log or a marker file does not prevent reuse.
@@ -17,12 +17,12 @@ _SUFFIX = (
 _WHOLE = re.compile(rf".*{_SUFFIX}")
 _PATH_CHARACTER = r"""[^\s'"=:,()]"""  # Of a path in a query, a URL or a command.
 _EMBEDDED = re.compile(rf"(?<!{_PATH_CHARACTER}){_PATH_CHARACTER}+{_SUFFIX}(?![\w.])")
-# These modules of the standard library are native, run programs, or save a reference to `open` on import.
-_READERS = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess", "tarfile", "bz2"})
+# These modules of the standard library are native or run programs. SQLite has no event for an attached database.
+_READERS = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
 
 
 def may_read_unseen(packages: Iterable[str], names: Collection[str]) -> bool:
-    """Return whether code that uses these top-level modules and these names may read a file without `open`."""
+    """Return whether code that uses these top-level modules and these names may read a file without an event."""
     if "popen" in names or "system" in names:  # Of the module os.
         return True
     return any(name in _READERS or name not in sys.stdlib_module_names for name in {*packages} - {"jobrunner", ""})

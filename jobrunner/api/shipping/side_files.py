@@ -54,7 +54,7 @@ def read_side_files(job: JobDefinition, spools: Spools, *, bytes_max: int) -> li
 
 def _find_files(job: JobDefinition) -> dict[str, _Found]:
     """Return the job's files and archives by their names in tasks."""
-    home = _directory_of(job)
+    home = directory_of(job)
     found: dict[str, _Found] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for given in [os.fspath(path) for path in paths]:
@@ -109,7 +109,7 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
         yield from ((os.path.join(directory, file), os.path.join(inner, file)) for file in sorted(files))
 
 
-def _directory_of(job: JobDefinition) -> str | None:
+def directory_of(job: JobDefinition) -> str | None:
     """Return the directory of the file that defines the job's map function, or None."""
     function = inspect.unwrap(job.first.map) if callable(job.first.map) else job.first.map
     try:

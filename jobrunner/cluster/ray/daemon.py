@@ -46,6 +46,7 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
+from jobrunner.hash_seed import environment_with_hash_seed
 from jobrunner.host import is_loopback
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.tls import certificates_of
@@ -432,7 +433,7 @@ class DaemonActor:
             masters = [daemon.bound[0] for daemon in file.masters]
             argv += ["--host", "127.0.0.1" if all(map(is_loopback, masters)) else self._host]
         path = os.pathsep.join(entry for entry in sys.path if entry)  # Includes Ray's runtime environment.
-        env = {**os.environ, "PYTHONHASHSEED": str(file.hash_seed), "PYTHONPATH": path}
+        env = environment_with_hash_seed() | {"PYTHONPATH": path}
         self._log_path().parent.mkdir(mode=0o700, exist_ok=True)
         with self._log_path().open("ab") as log:
             return subprocess.Popen(

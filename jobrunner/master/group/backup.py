@@ -26,7 +26,7 @@ _DIGEST_BYTES = 32
 
 
 class BackupInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Backup metadata. A new group needs the last three fields to start workers that continue the jobs."""
+    """Backup metadata. A new group needs the last two fields to start workers that continue the jobs."""
 
     cluster_id: str
     member: MemberId  # The master that the state was taken from.
@@ -36,7 +36,6 @@ class BackupInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # True if taken from the leader, so that it includes all acknowledged writes. False if read from a directory.
     complete: bool
     masters: int
-    hash_seed: int  # The workers' PYTHONHASHSEED. With a different seed, a rerun task might produce different output.
     slots: int  # Slots per worker.
     settings: str  # Content of cluster.toml.
 

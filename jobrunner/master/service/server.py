@@ -587,7 +587,7 @@ class MasterServer:
         config, status = self._config, self._driver.status()
         about = BackupInfo(
             cluster_id=config.cluster_id, member=config.member, index=status.applied_index, epoch=status.epoch,
-            made_ms=self.wall_ms(), complete=True, masters=len(status.members.voters), hash_seed=config.hash_seed,
+            made_ms=self.wall_ms(), complete=True, masters=len(status.members.voters),
             slots=config.slots, settings=dump_toml(self.settings),
         )  # fmt: skip
         backup = Backup(about, self.snapshot())

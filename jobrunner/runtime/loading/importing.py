@@ -29,6 +29,7 @@ import jobrunner
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.planner.code_bundle import Bundle, ModuleSource
 from jobrunner.protocol.values import WARNING_PREFIX
+from jobrunner.runtime.loading import audit
 from jobrunner.runtime.random_numbers import importing_in_task
 
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
@@ -91,7 +92,7 @@ def files_protected() -> Iterator[None]:
 
 @cache
 def _install_hook() -> None:
-    sys.addaudithook(_audit)  # Audit hooks cannot be removed.
+    audit.listen(["os.mkdir", *_PATH_ARGUMENTS], _audit)
 
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:

@@ -16,7 +16,7 @@ from enum import Enum, StrEnum
 import msgspec
 
 from jobrunner.clock import update_median
-from jobrunner.ids import JobId, SlotOwner, StageName, Token
+from jobrunner.ids import Hash, JobId, SlotOwner, StageName, Token
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import is_linear
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
@@ -249,13 +249,28 @@ def is_tiny(plan: JobPlan) -> bool:
 
 
 class SlotOwners:
-    def __init__(self, *, can_share: bool) -> None:
+    """The owner of each job's slots. Tiny jobs with the same code share one, until `is_stale` says so of its import."""
+
+    def __init__(self, *, can_share: bool, is_stale: Callable[[SlotOwner], bool]) -> None:
         self._can_share = can_share
+        self._is_stale = is_stale
         self._used_at: dict[SlotOwner, float] = {}  # Shared owners only.
+        self._by_job: dict[JobId, SlotOwner] = {}  # Likewise.
+        self._successors: dict[Hash, SlotOwner] = {}  # By code, if its first owner has become stale.
 
     def owner(self, plan: JobPlan) -> SlotOwner:
-        """Return the owner of the job's slots. Jobs with side files never share slots."""
-        return plan.code if self._can_share and is_tiny(plan) and not plan.brings_files else plan.job
+        """Return the owner of the job's slots, which never changes. Jobs with side files never share slots."""
+        if not (self._can_share and is_tiny(plan)) or plan.brings_files:
+            return plan.job
+        if plan.job not in self._by_job:
+            owner = self._successors.get(plan.code, plan.code)
+            if self._is_stale(owner):
+                owner = self._successors[plan.code] = Hash(f"{plan.code} since {plan.job}")
+            self._by_job[plan.job] = owner
+        return self._by_job[plan.job]
+
+    def forget(self, job: JobId) -> None:
+        self._by_job.pop(job, None)
 
     def use(self, owner: SlotOwner, now: float) -> None:
         """Record that a shared owner was used at `now` (monotonic seconds)."""
@@ -268,4 +283,5 @@ class SlotOwners:
         unused = [owner for owner in old if owner not in known]
         for owner in unused:
             del self._used_at[owner]
+            self._successors = {code: one for code, one in self._successors.items() if one != owner}
         return unused

@@ -102,7 +102,7 @@ class Agent:
         self._blocks = Path(self._directory.below("blocks"))
         self._finished = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self, self._directory.below("trash"))
-        self._owners = SlotOwners(can_share=not fork_server.one_job)
+        self._owners = SlotOwners(can_share=not fork_server.one_job, is_stale=self._is_import_stale)
         self._decoder = message_decoder()
         self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -403,6 +403,9 @@ class Agent:
         request = ipc.ImportModules(code, blob_file(self._directory, start.plan), plan.attempt.import_timeout_ms)
         await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
 
+    def _is_import_stale(self, owner: SlotOwner) -> bool:
+        return self._pool.is_import_stale(owner)
+
     def _busy_owners(self) -> set[SlotOwner]:
         """Return the owners with unfinished attempts."""
         plans = map(self._artifacts.cached_plan, self._core.plans_to_run())
@@ -551,6 +554,7 @@ class Agent:
 
     def _forget(self, job: JobId, *, is_resumable: bool = True) -> None:
         self._pool.forget(job)
+        self._owners.forget(job)
         plan = self._artifacts.plan_of(job)
         if plan is not None and plan.resume is not None:
             self._janitor.job_ended(plan.resume.lineage, is_resumable=is_resumable)

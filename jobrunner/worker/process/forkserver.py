@@ -30,7 +30,8 @@ import msgspec
 from jobrunner import system
 from jobrunner.errors import SpecError
 from jobrunner.gc_pause import gc_paused
-from jobrunner.runtime import ipc
+from jobrunner.hash_seed import has_hash_seed
+from jobrunner.runtime import ipc, opened_files
 from jobrunner.worker.process import processes
 from jobrunner.worker.resources import MEMORY_SIGNAL
 
@@ -60,16 +61,19 @@ class ForkServerHandle(msgspec.Struct, frozen=True):
         self.socket.close()
 
 
-def start_fork_server(*, one_job: bool = False) -> ForkServerHandle:
-    """Fork the base fork server, which imports its modules in parallel with the caller.
+def start_fork_server(*, one_job: bool = False, may_fork: bool | None = None) -> ForkServerHandle:
+    """Start the base fork server, which imports its modules in parallel with the caller.
 
     Call this before the process has an event loop or threads. With `one_job`, rarely needed modules are not preloaded.
+    A fork has this process's hash seed and modules, so by default it is used only if the seed is that of tasks.
     Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     ours, theirs = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, theirs, one_job=one_job))
-    pid = system.start_process(main)
+    if may_fork is None:
+        may_fork = has_hash_seed()
+    pid = system.start_process(main, may_fork=may_fork)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
 
@@ -354,7 +358,7 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
     _limit_time(request.import_timeout_ms / 1000)
     try:
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(system.thread_count(), code.open_files)
+        result = ipc.ModulesImported(system.thread_count(), code.open_files, opened_files.observer.reads)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)

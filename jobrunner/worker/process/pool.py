@@ -22,6 +22,7 @@ from jobrunner import system
 from jobrunner.ids import SlotOwner, Token
 from jobrunner.protocol.values import EndCause
 from jobrunner.runtime import ipc
+from jobrunner.runtime.opened_files import Reads
 from jobrunner.worker.logs import AttemptLog
 from jobrunner.worker.process import processes
 from jobrunner.worker.process.child_io import AttemptQueue, ChildOutput, Link, MakeLog
@@ -99,6 +100,7 @@ class _LoadedCode(msgspec.Struct, eq=False):
     imported: asyncio.Future[None]  # Resolved when the first import completes.
     own_slot: _SlotChild | None = None
     fork_server: _ForkServerChild | None = None
+    reads: Reads = Reads()  # Of the first import.
 
 
 class Pool:
@@ -168,6 +170,11 @@ class Pool:
         loaded = self._loaded.get(owner)
         return loaded is not None and loaded.imported.done() and loaded.imported.exception() is None
 
+    def is_import_stale(self, owner: SlotOwner) -> bool:
+        """Return whether the owner's modules may remember the old content of a file that their import has read."""
+        loaded = self._loaded.get(owner)
+        return loaded is not None and not loaded.reads.are_current()
+
     def can_fork(self, owner: SlotOwner) -> bool:
         """Return whether slots can be forked from the owner's fork server."""
         loaded = self._loaded.get(owner)
@@ -227,6 +234,7 @@ class Pool:
         if isinstance(result, ipc.ImportFailed):
             self._fail_import(job, ImportFailure(result.cause, result.message, result.traceback))
         elif not job.imported.done():
+            job.reads = result.reads
             job.imported.set_result(None)
 
     def _fail_import(self, job: _LoadedCode, failure: ImportFailure) -> None:

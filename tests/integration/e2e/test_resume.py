@@ -154,6 +154,117 @@ def test_file_read_once_for_a_slot_counts_for_all_its_tasks(home: Home) -> None:
     assert home.totals == [(key, total * 2) for key, total in TOTALS]
 
 
+CHILDREN = """
+import concurrent.futures, functools, multiprocessing, pathlib, subprocess, sys
+import jobrunner as jr
+
+def in_pool(method, function, argument):
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
+        return pool.submit(function, argument).result()
+
+@functools.cache
+def factor():
+    return int(USE)
+
+def parse(line):
+    yield int(line) % 2, int(line) * factor()
+
+def total(key, values):
+    yield key, sun(values)
+
+job = jr.Job(map=parse, reduce=total)
+"""
+
+
+@pytest.mark.parametrize(
+    ("use", "reason"),
+    [
+        ("in_pool('fork', pathlib.Path.read_text, pathlib.Path('factor'))", "a child process read files"),
+        ("in_pool('fork', int, open('factor').read())", "the file 'factor' changed"),
+        ("in_pool('spawn', pathlib.Path.read_text, pathlib.Path('factor'))", "another Python interpreter"),
+        ("in_pool('forkserver', pathlib.Path.read_text, pathlib.Path('factor'))", "another Python interpreter"),
+        ("subprocess.check_output([sys.executable, '-c', 'print(*open(\"factor\"))'])", "another Python interpreter"),
+    ],
+    ids=["fork", "fork without reads", "spawn", "forkserver", "subprocess"],
+)
+def test_task_whose_python_child_may_have_read_a_file_runs_again(home: Home, use: str, reason: str) -> None:
+    (home.path / "job.py").write_text(CHILDREN.replace("USE", use))
+    (home.path / "factor").write_text("1")
+    job = "run", "job.py", "in", "--output", "results/out", "--masters", 1, "--mappers", 1, "--reducers", 1, "--resume"
+    home.run(*job, "--set", "attempt.failures_max=1", status=1)
+    (home.path / "factor").write_text("2")
+    home.edit("sun(", "sum(")
+    assert reason in home.run(*job)[1]
+    assert home.totals == [(key, total * 2) for key, total in TOTALS]
+
+
+CACHED = """
+import functools
+import jobrunner as jr
+
+@functools.cache
+def factor():
+    with open("factor") as file:
+        return int(file.read())
+
+factor()
+job = jr.Job(map=lambda line: [(int(line) % 2, int(line) * factor())], reduce=jr.Sum())
+"""
+
+
+def test_tiny_jobs_share_an_import_only_until_a_file_that_it_read_changes(home: Home) -> None:
+    (home.path / "job.py").write_text(CACHED.replace('"factor"', repr(str(home.path / "factor"))))
+    with LocalCluster(masters=1, workers=1, slots=1, directory=home.path / ".jobrunner") as cluster:
+        for factor in (1, 2, 3):
+            (home.path / "factor").write_text(str(factor))
+            words = "job.py", "in", "--output", "results/out", "--if-exists", "replace", "--mappers", 1
+            home.run("run", *words, "--dir", cluster.directory)
+            assert home.totals == [(key, total * factor) for key, total in TOTALS]
+
+
+PROGRAM = """
+import sys
+import jobrunner as jr
+
+WORDS = [f"word {number}" for number in range(20)]
+
+def parse(line):
+    if line == "stop":
+        raise jr.Fatal("a bad line")
+    yield KEY, 1
+
+if __name__ == "__main__":
+    known = BUILD
+    settings = {"input.split_files_max": 1}
+    job = jr.Job(map=parse, reduce=jr.Sum())
+    print(*job.run(input="in", output="out", resume=True, masters=1, slots=1, settings=settings).results(), sep='\\n')
+"""
+
+
+@pytest.mark.parametrize(
+    ("key", "build", "expected", "message"),
+    [
+        ("''.join(set(WORDS))", "None", f"\t{FILES}", f"{FILES - 1} of {FILES} in map"),
+        ("hash(WORDS[0]) in known", "{hash(WORDS[0])}", f"true\t{FILES}", "resume: "),
+        ("hash(WORDS[0])", "None", f"\t{FILES}", "the hash seed (PYTHONHASHSEED) changed"),
+    ],
+    ids=["order of a set", "hash of the program", "hash"],
+)
+def test_program_resumes_with_the_same_hash_seed_or_not_at_all(
+    home: Home, key: str, build: str, expected: str, message: str
+) -> None:
+    (home.path / "main.py").write_text(PROGRAM.replace("KEY", key).replace("BUILD", build))
+    home.env.pop("PYTHONHASHSEED", None)
+    for last_line in ("stop", "go"):
+        (home.path / f"in/{FILES - 1}.txt").write_text(last_line)
+        done = subprocess.run(
+            [sys.executable, "main.py"], cwd=home.path, env=home.env, capture_output=True, text=True, check=False
+        )
+    [total] = done.stdout.splitlines()
+    assert total.lower().endswith(expected)
+    assert message in done.stderr
+
+
 def test_map_function_that_pydantic_validates_runs_and_is_reused(home: Home) -> None:
     home.edit("jr.Job(map=parse, reduce", "jr.Job(map=pydantic.validate_call(parse), reduce")
     home.edit("def parse(line)", "import pydantic\ndef parse(line: str)")

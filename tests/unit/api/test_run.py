@@ -87,7 +87,7 @@ def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
 def preforked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePreforked:
     fake = FakePreforked(FakeCluster(tmp_path / "temporary"))
     embedded = type(sys)("jobrunner.cluster.embedded")
-    embedded.prefork_embedded = lambda: fake  # type: ignore[attr-defined]
+    embedded.prefork_embedded = lambda **_: fake  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "jobrunner.cluster.embedded", embedded)
     return fake
 

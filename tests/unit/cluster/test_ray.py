@@ -144,7 +144,7 @@ def test_actor_does_not_overwrite_files_changed_by_another_actor(tmp_path: Path)
 
     def say(address: str, *, founded: bool) -> dict[str, bytes]:
         masters[0].address, masters[1].founded = address, founded
-        return sent | {"cluster.json": msgspec.json.encode(ClusterFile("id", 1, masters, [], 1))}
+        return sent | {"cluster.json": msgspec.json.encode(ClusterFile("id", masters, [], 1))}
 
     write_files(tmp_path, say("old:1", founded=False))
     assert not is_bootstrapped(read_files(tmp_path))
@@ -218,7 +218,7 @@ def test_certificates_ship_with_files_and_paths_are_rewritten(tmp_path: Path) ->
     settings = with_certificates_in(Settings(), operator / "tls")
     (operator / "cluster.toml").write_text(dump_toml(settings))
     (operator / "token").write_text("secret\n")
-    cluster = ClusterDir(operator, ClusterFile("id", 1, [], [], 1), "secret")
+    cluster = ClusterDir(operator, ClusterFile("id", [], [], 1), "secret")
     cluster.write()
     assert read_files(node) == {}
     sent = files_to_send(cluster)

@@ -191,7 +191,7 @@ def test_restored_cluster_has_new_id_and_same_state(tmp_path: Path) -> None:
     made = restore_cluster(backup, "b", tmp_path / "new", SETTINGS, workers=2, now_ms=backup.about.made_ms)
     read = ClusterDir.read(made.path)
     assert read.cluster_id != cluster.cluster_id and read.token != cluster.token
-    assert (read.file.hash_seed, read.file.slots) == (cluster.file.hash_seed, cluster.file.slots)
+    assert read.file.slots == cluster.file.slots
     for daemon in read.file.masters:
         read.init_master(daemon.id)  # Like `cluster up`; existing directories are unchanged.
         assert keys_of(read.path / f"master-{daemon.id}") == ["key0", "key1", "key2"]

@@ -4,18 +4,22 @@ import dataclasses
 import gzip
 import io
 import os
+import py_compile
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import fsspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from jobrunner import Job, read_text
 from jobrunner.api.shipping.stage_fingerprint import JobFingerprinter
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.resume.stores import checkpoint_store, scope_of
+from jobrunner.runtime import opened_files
 from jobrunner.storage.urls import canonical_url
 from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
@@ -168,13 +172,21 @@ def test_environment_variable_and_package_version_are_compared(
         "numpy.fromfile(os.path.abspath('add'), 'u1')[0]",
         "open('link').read(1)",
         "concurrent.futures.ThreadPoolExecutor().submit(pathlib.Path('add').read_text).result()",
+        "multiprocessing.pool.ThreadPool(1).apply(pathlib.Path('add').read_text)",
+        "numpy.loadtxt(''.join('add'))",
+        "OPENERS[0]('add').read()",
+        "io.FileIO('add').read()",
+        "os.read(os.open(b'add', os.O_RDONLY), 1)",
+        "open('add', 'r+').read()",
+        "os.pread(os.open('add', os.O_RDWR | os.O_APPEND | os.O_CREAT), 1, 0)",
+        "(open('add').read(), open('add', 'a').close())[0]",
     ],
 )
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_file_that_a_function_opens_is_compared(project: Project, use: str) -> None:
     project.write("add", "1")
     os.symlink("add", "link")
-    imports = "import concurrent.futures, numpy, pathlib"
+    imports = "import concurrent.futures, io, multiprocessing.pool, numpy, pathlib; OPENERS = [open]"
     fail_in_reduce(project, "int(number)", f"int(number) + int({use})", "import random", imports)
     project.write("add", "1")
     assert project.resume().reused == ALL_MAPS
@@ -182,6 +194,104 @@ def test_file_that_a_function_opens_is_compared(project: Project, use: str) -> N
     outcome = project.resume()
     assert outcome.reused == NO_MAPS and "map the file '" in rejections(outcome)
     assert project.resume().reused["map"] == 4
+
+
+@pytest.mark.parametrize(
+    "use", ["os.listdir('names')", "glob.glob('names/*')", "list(pathlib.Path('names').iterdir())"]
+)
+def test_names_in_a_listed_directory_are_compared(project: Project, use: str) -> None:
+    project.write("names/a", "")
+    fail_in_reduce(project, "int(number)", f"len({use})", "import random", "import glob, pathlib")
+    assert project.resume().reused == ALL_MAPS
+    project.write("names/b", "")
+    assert project.resume().reused == NO_MAPS
+
+
+@pytest.mark.parametrize("has_bytecode", [False, True])
+def test_module_that_is_loaded_by_its_path_is_compared(project: Project, has_bytecode: bool) -> None:
+    project.write("rules/a.py", "RATE = 1")
+    if has_bytecode:
+        py_compile.compile("rules/a.py")
+    load = "importlib.machinery.SourceFileLoader('a', 'rules/a.py').get_code('a').co_consts[0]"
+    fail_in_reduce(project, "int(number)", load, "import random", "import importlib.machinery")
+    assert project.resume().reused == ALL_MAPS
+    project.write("rules/a.py", "RATE = 20")
+    assert project.resume().reused == NO_MAPS
+
+
+def test_file_that_is_read_from_another_working_directory_is_compared(project: Project) -> None:
+    project.write("below/add", "1")
+    read = "with contextlib.chdir('below'), open('add') as file:\n        number = file.read()\n    yield key, int"
+    fail_in_reduce(project, "yield key, int", read, "import random", "import contextlib")
+    assert project.resume().reused == ALL_MAPS
+    project.write("below/add", "2")
+    assert project.resume().reused == NO_MAPS
+
+
+def test_output_of_another_job_that_a_function_opens_is_compared(project: Project) -> None:
+    def write_rates(rate: int) -> None:
+        Job(map=lambda item: [("rate", item)]).run(items=[rate], output="rates", if_exists="replace", inline=True)
+
+    write_rates(1)
+    fail_in_reduce(project, "int(number)", "int(dict(jr.open_output('rates'))['rate'])")
+    assert project.resume().reused == ALL_MAPS
+    write_rates(2)
+    assert project.resume().reused == NO_MAPS
+
+
+def test_task_that_reads_too_many_files_is_not_reused_unless_they_are_its_input(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(opened_files, "FILES_MAX", 3)
+    read_all = "sum(len(pathlib.Path(f'in/{number}.txt').read_text()) for number in range(LIMIT))"
+    fail_in_reduce(project, "int(number)", read_all, "import random", "import pathlib; LIMIT = 4")
+    assert project.resume().reused == ALL_MAPS  # Each task has one of the four as its input.
+    project.write("in/4.txt", "")
+    fail_in_reduce(project, "int(number)", read_all, "import random", "import pathlib; LIMIT = 5", input="in/[0-3].txt")
+    project.resume(input="in/[0-3].txt")
+    assert project.resume(input="in/[0-3].txt").reused == NO_MAPS
+    assert "map: 0 of 4 tasks can be reused; 4 must run because they read more than" in caplog.text
+
+
+def test_files_that_a_task_deletes_do_not_use_up_the_limit(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(opened_files, "FILES_MAX", 3)
+    work = """for name in map(str, range(20)):
+        os.link("flow.py", name)
+        open(name).close()
+        os.unlink(name)
+    yield key, int"""
+    fail_in_reduce(project, "yield key, int", work)
+    assert project.resume().reused == ALL_MAPS
+
+
+@pytest.mark.parametrize("dependency", ["tables/2026/rates", "tables", "tables/*/r*", Path("tables"), "memory://rates"])
+def test_dependency_is_compared_even_if_code_changes_are_ignored(
+    project: Project, dependency: str | Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def write_rates(text: str) -> None:
+        project.write("tables/2026/rates", text)
+        fsspec.filesystem("memory").pipe("/rates/2026", text.encode())
+
+    write_rates("1")
+    declared = f"reduce=total, depends_on=[{dependency!r}]"
+    fail_in_reduce(project, "reduce=total", declared, "import random", "from pathlib import PosixPath")
+    assert project.resume().reused == ALL_MAPS
+    write_rates("20")
+    assert project.resume(ignore_code_changes=True).reused == NO_MAPS
+    assert f"the dependency '{dependency}' changed" in caplog.text
+
+
+def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) -> None:
+    project.write("flow.py", "import jobrunner as jr\njob = jr.read_text('in').to_job(depends_on=['tables'])")
+    with pytest.raises(SpecError, match="depends_on: found 'tables', but there is no such"):
+        project.run()
+    with pytest.raises(SpecError, match=r"depends_on: .* a list of paths"):
+        read_text("in").write_text("out", depends_on="tables")
+    project.write("tables/a", "")
+    project.run()
+    assert sum(project.resume().reused.values()) == 4
+    project.write("tables/_hidden/b", "")
+    assert sum(project.resume().reused.values()) == 0
 
 
 def write_lookup_tables(number: int) -> None:
@@ -205,6 +315,7 @@ def write_lookup_tables(number: int) -> None:
             "import sqlite3",
             "sqlite3.connect('file:n.db', uri=True).execute('pragma user_version').fetchone()[0]",
         ),
+        ("import sqlite3", "sqlite3.connect('.'.join(['n', 'db'])).execute('pragma user_version').fetchone()[0]"),
         ("import numpy", "numpy.loadtxt(os.path.join('my data', 'more', 'm.txt'))"),
         ("import subprocess", "subprocess.getoutput('cat n.txt | head -1')"),
         ("", "os.popen('cat n.txt').read()"),

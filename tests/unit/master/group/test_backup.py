@@ -27,7 +27,7 @@ from tests.support.master_invariants import check_state
 
 NOW_MS = 1_800_000_000_000
 ABOUT = BackupInfo(
-    cluster_id="c", member=MemberId("m"), index=7, epoch=3, made_ms=NOW_MS, complete=True, masters=3, hash_seed=5,
+    cluster_id="c", member=MemberId("m"), index=7, epoch=3, made_ms=NOW_MS, complete=True, masters=3,
     slots=2, settings="[raft]\n",
 )  # fmt: skip
 
