@@ -77,7 +77,7 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
             end = run_embedded(on_ray, built, notebook_progress())
         return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
     with exclusive():  # The workers inherit the working directory.
-        launcher = prefork_embedded(may_fork_tasks=_needs_own_hash_seed(job))
+        launcher = prefork_embedded(forks_tasks=_needs_own_hash_seed(job))
     try:
         settings = resolve_settings(launch["settings"])
         request = make_request(job, **options)

@@ -30,6 +30,7 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import is_table, output_format
 from jobrunner.gc_pause import gc_paused
+from jobrunner.hash_seed import has_hash_seed
 from jobrunner.run_options import LaunchOptions, RunOptions, SubmitOptions, resolve_options, select_options
 from jobrunner.spec.settings import Settings
 
@@ -178,7 +179,7 @@ def _run_embedded(
     from jobrunner.cluster.embedded import prefork_embedded
 
     launch = resolve_options(LaunchOptions, launch)
-    launcher = prefork_embedded()  # Fork first: it is unsafe once there is user code, a loop or threads.
+    launcher = prefork_embedded(forks_tasks=has_hash_seed())  # Fork before there is user code, a loop or a thread.
     try:
         from jobrunner.host import default_slots
 

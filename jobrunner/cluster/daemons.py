@@ -25,6 +25,7 @@ from jobrunner.cluster.directory import (
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
 from jobrunner.gc_pause import gc_paused
+from jobrunner.hash_seed import has_hash_seed
 from jobrunner.host import ui_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
@@ -275,7 +276,7 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
 
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
-    fork_server = start_fork_server()
+    fork_server = start_fork_server(may_fork=has_hash_seed())
     chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
     if status == RESTART_STATUS:

@@ -192,29 +192,30 @@ def _delete_killed_runs(limits: ResumeSection) -> None:
     expire(cache_store().url, limits)
 
 
-def prefork_embedded(*, may_fork_tasks: bool | None = None) -> EmbeddedLauncher:
+def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     """Fork the fork server and the supervisor. Call this before the process has an event loop.
 
     Each module is imported just before the first fork that shares it, so that imports run once and in parallel.
     If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
-    `may_fork_tasks` is the `may_fork` of `start_fork_server`, for the whole life of the cluster.
+    With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
     from jobrunner.runtime.loading.importing import refuse_during_import
     from jobrunner.worker.process.forkserver import start_fork_server
     from jobrunner.worker.process.processes import run_child
 
     refuse_during_import()
+    if system.can_fork() and forks_tasks:
+        with gc_paused():
+            _import_for_all()
+    fork_server = start_fork_server(one_job=True, may_fork=forks_tasks)
     if system.can_fork():
         with gc_paused():
             _import_for_all()
-    fork_server = start_fork_server(one_job=True, may_fork=may_fork_tasks)
-    if system.can_fork():
-        with gc_paused():
             _import_for_rpc()
             if next(_launches):  # A program that runs many jobs should not import these for each.
                 _import_for_daemons()
     ours, theirs = socket.socketpair()
-    main = partial(run_child, partial(_supervisor_main, theirs, fork_server, may_fork_tasks))
+    main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks))
     pid = system.start_process(main, close=[ours])
     theirs.close()
     fork_server.close()
@@ -222,13 +223,13 @@ def prefork_embedded(*, may_fork_tasks: bool | None = None) -> EmbeddedLauncher:
     return EmbeddedLauncher(ours, (pid, fork_server.pid))
 
 
-def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle", may_fork_tasks: bool | None) -> int:
+def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle", forks_tasks: bool) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons()
-    return _Supervisor(command, fork_server, may_fork_tasks).run()
+    return _Supervisor(command, fork_server, forks_tasks).run()
 
 
 def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
@@ -278,9 +279,9 @@ class _Child(msgspec.Struct):
 class _Supervisor:
     """The parent of the cluster's processes. It has no event loop or threads, so it can fork at any time."""
 
-    def __init__(self, command: socket.socket, fork_server: "ForkServerHandle", may_fork_tasks: bool | None) -> None:
+    def __init__(self, command: socket.socket, fork_server: "ForkServerHandle", forks_tasks: bool) -> None:
         self._command = command
-        self._may_fork_tasks = may_fork_tasks
+        self._forks_tasks = forks_tasks
         self._children: list[_Child] = []
         self._fork_server: ForkServerHandle | None = fork_server
         self._path = Path()
@@ -354,7 +355,7 @@ class _Supervisor:
         if number != 0 or fork_server is None:
             if fork_server is not None:
                 fork_server.close()
-            fork_server = start_fork_server(one_job=True, may_fork=self._may_fork_tasks)
+            fork_server = start_fork_server(one_job=True, may_fork=self._forks_tasks)
         ready = fork_server
         address = BindAddress(*directory.file.workers[number].bound)
         serve = partial(serve_worker_of, handle_sigint=False, finished=self._finished)

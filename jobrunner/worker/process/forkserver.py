@@ -30,7 +30,6 @@ import msgspec
 from jobrunner import system
 from jobrunner.errors import SpecError
 from jobrunner.gc_pause import gc_paused
-from jobrunner.hash_seed import has_hash_seed
 from jobrunner.runtime import ipc, opened_files
 from jobrunner.worker.process import processes
 from jobrunner.worker.resources import MEMORY_SIGNAL
@@ -61,18 +60,16 @@ class ForkServerHandle(msgspec.Struct, frozen=True):
         self.socket.close()
 
 
-def start_fork_server(*, one_job: bool = False, may_fork: bool | None = None) -> ForkServerHandle:
+def start_fork_server(*, one_job: bool = False, may_fork: bool = False) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
     Call this before the process has an event loop or threads. With `one_job`, rarely needed modules are not preloaded.
-    A fork has this process's hash seed and modules, so by default it is used only if the seed is that of tasks.
+    It is a fresh interpreter unless `may_fork`. A fork starts sooner, but has this process's hash seed and modules.
     Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     ours, theirs = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, theirs, one_job=one_job))
-    if may_fork is None:
-        may_fork = has_hash_seed()
     pid = system.start_process(main, may_fork=may_fork)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
