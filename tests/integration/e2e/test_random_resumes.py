@@ -24,9 +24,9 @@ FILES = 4
 
 MODULE = """
 import bz2, functools, importlib.util, mmap, multiprocessing, os, pathlib, sqlite3, threading
-import pyarrow.parquet as pq
 import jobrunner as jr
 import helper
+{imports}
 
 OPENERS = [open]
 CONSTANT = {constant}
@@ -73,7 +73,7 @@ def parse(line):
     return [({key}, len(word) + {map_terms}) for word in words]
 
 def total(key, values):
-    if key == jr.param("failing_key", ""):
+    if os.path.exists("stop") and jr.task().partition > 0:  # No fingerprint sees this, so reduces can be reused too.
         raise jr.Fatal("the first run ends here")
     return [(key, sum(values) + {reduce_terms})]
 
@@ -195,10 +195,11 @@ def test_resumed_run_equals_a_fresh_run_after_a_random_change(tmp_path: Path, se
     for change in SOURCES.values():
         change(project, 1)
     for number in range(FILES):
-        project.write(f"in/{number}", " ".join(f"w{chance.randrange(30)}" for _ in range(5)) + "\n")
+        project.write(f"in/{number}", " ".join(f"w{chance.randrange(30)}" for _ in range(8)) + "\n")
     in_map = chance.sample(sorted(SOURCES), 2)
     in_reduce = chance.sample(sorted(SOURCES), 1)
     project.fields |= {
+        "imports": "import pyarrow.parquet as pq" if "pq." in str(in_map + in_reduce) else "",  # It is slow.
         "fills_cache": chance.random() < 0.5,
         "key": chance.choice(KEYS),
         "map_terms": " + ".join(in_map),
@@ -206,12 +207,12 @@ def test_resumed_run_equals_a_fresh_run_after_a_random_change(tmp_path: Path, se
         "job": chance.choice(JOBS).format(options="depends_on=['declared']"),
     }
 
-    # The first run fails at its last input file, or at a key of its last part, which a complete run shows.
+    # The first run fails at its last input file, or after its first reduce task.
     last_input = (tmp_path / f"in/{FILES - 1}").read_text()
-    if "total" in str(project.fields["job"]) and chance.random() < 0.5:
-        assert project.run("complete").returncode == 0
-        failing_key = project.lines("complete")[-1].partition("\t")[0]
-        first = project.run("out", "--param", f"failing_key={failing_key}")
+    if "total" in str(project.fields["job"]) and chance.random() < 0.6:
+        project.write("stop", "")
+        first = project.run("out")
+        (tmp_path / "stop").unlink()
     else:
         project.write(f"in/{FILES - 1}", "stop\n")
         first = project.run("out")

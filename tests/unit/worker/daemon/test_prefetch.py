@@ -75,6 +75,7 @@ def test_attempt_is_reported_only_after_its_output_is_drained(monkeypatch: pytes
         agent.send(ipc.encode(ipc.ExecuteAttempt(start, "/nowhere/plan", "", "", "", "")))
         server = threading.Thread(target=slot.serve)
         monkeypatch.setattr(signal, "signal", lambda *_: None)  # Only the main thread may set handlers.
+        monkeypatch.setattr("jobrunner.functions.slot_state._reserve", None)  # The slot sets it for its process.
         server.start()
         ended = ipc.MessageSocket[ipc.FromSlot](ours, ipc.FromSlot).receive_one()
         ours.shutdown(socket.SHUT_WR)
