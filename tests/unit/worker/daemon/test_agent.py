@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import pkgutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -432,14 +433,7 @@ class ByName:
         raise AssertionError("must not be called")
 
     def __reduce__(self) -> Any:
-        return words_of, (self._module,)
-
-
-def words_of(module: str) -> Any:
-    import importlib
-
-    importlib.invalidate_caches()
-    return importlib.import_module(module).words
+        return pkgutil.resolve_name, (f"{self._module}:words",)
 
 
 def leaves_a_child(line: str) -> Any:
