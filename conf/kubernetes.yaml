@@ -54,7 +54,7 @@ spec:
             - cp -n /secret/cluster.toml /secret/cluster.json /secret/token /data/ &&
               exec jobrunner master --config /data/cluster.toml --id "${HOSTNAME##*-}" --init
           ports: [{ containerPort: 7100 }, { containerPort: 7180, name: pages }]
-          # Live: the disk responds. Ready: the master knows the leader and has caught up. Loss of quorum causes no restart.
+          # Live: the disk responds. Ready: the master votes, and has the log and the jobs' data. Loss of quorum causes no restart.
           startupProbe: { httpGet: { path: /livez, port: pages, scheme: HTTPS }, failureThreshold: 60, periodSeconds: 5 }
           livenessProbe: { httpGet: { path: /livez, port: pages, scheme: HTTPS }, failureThreshold: 6, periodSeconds: 10 }
           readinessProbe: { httpGet: { path: /readyz, port: pages, scheme: HTTPS }, periodSeconds: 5 }

@@ -41,6 +41,14 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     token: str
     directory: Path | None  # None if only the addresses are known.
     certificates: "Certificates | None" = None
+    timeout_s: float = 0.0  # For requests to single daemons. `with_settings` sets it and the certificates.
+
+    def with_settings(self, settings: Settings) -> "ClusterAddress":
+        """Return the address with which `from_daemon` can reach a cluster that has these settings."""
+        from jobrunner.rpc.tls import certificates_of
+
+        timeout_s = 2 * settings.probe_timeout_s  # A master may have to ask another daemon in turn.
+        return msgspec.structs.replace(self, certificates=certificates_of(settings.cluster), timeout_s=timeout_s)
 
 
 def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
@@ -126,9 +134,6 @@ def _cluster_id_beside(token_file: Path) -> str:
         return ""
 
 
-_READ_S = 5.0  # Response timeout.
-
-
 def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
     """Fetch `path` from the master or worker at `address`. Raises OSError if the request fails."""
     with open_at_daemon(located, address, path) as response:
@@ -150,5 +155,5 @@ def open_at_daemon(located: ClusterAddress, address: str, path: str) -> BinaryIO
     if located.certificates:
         handlers.append(urllib.request.HTTPSHandler(context=client_context(located.certificates)))
     opener = urllib.request.build_opener(*handlers)
-    response: BinaryIO = opener.open(request, timeout=_READ_S)
+    response: BinaryIO = opener.open(request, timeout=located.timeout_s)
     return response

@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from jobrunner.cli.connect import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.ids import AttemptId, TaskId
-from jobrunner.rpc.tls import certificates_of
 
 if TYPE_CHECKING:
     from jobrunner.api.client import Client
@@ -57,7 +56,7 @@ def logs(
     printer = Printer()
     with open_client(where) as client:
         wanted = find_path(client, what)
-        located = replace(located, certificates=certificates_of(client.settings.cluster))
+        located = located.with_settings(client.settings)
         has_store = bool(client.settings.worker.logs_url)
         others = [one.address for one in client.cluster().workers if one.state != "lost"] if has_store else []
         while True:

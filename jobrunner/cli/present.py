@@ -330,7 +330,12 @@ def masters_text(info: ClusterInfo) -> str:
         pid = "-" if master.pid is None else str(master.pid)
         counts = (str(master.epoch), str(master.commit_index), str(master.applied_index))
         rows.append((str(master.id), master.role, master.address, pid, *counts, master.member))
-    return table(rows)
+    lines = [table(rows)]
+    for master in info.masters:
+        if master.missing_blobs:
+            files = _counted(master.missing_blobs, "file")
+            lines.append(f"  master {master.id} has yet to copy {files} of active jobs' data from the other masters")
+    return "\n".join(lines)
 
 
 def table(rows: Iterable[Sequence[str]]) -> str:

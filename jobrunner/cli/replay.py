@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from msgspec.structs import replace
 
 from jobrunner.cli.connect import (
     ClusterAddress,
@@ -24,7 +23,6 @@ from jobrunner.cli.connect import (
 from jobrunner.cli.options import takes_cluster
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
-from jobrunner.rpc.tls import certificates_of
 
 if TYPE_CHECKING:
     from jobrunner.protocol.worker import MapDone, OutputDone
@@ -143,7 +141,7 @@ def _find_plan_and_code(
         if all(Path(path).is_file() for path in here):
             return here[0], here[1], located, [cache_store(), *stores_in_cluster_directory(located.directory)]
     with open_client(where) as client:
-        located = replace(located, certificates=certificates_of(client.settings.cluster))
+        located = located.with_settings(client.settings)
         failed = client.job(attempt.job).attempts(failed_only=True)
         kept = client.kept_work("", "")
     for worker in dict.fromkeys(info.worker for info in failed):

@@ -7,13 +7,11 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from msgspec.structs import replace
 
 from jobrunner.cli.connect import ClusterAddress, ClusterOptions, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
 from jobrunner.clock import rfc3339
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.rpc.tls import certificates_of
 
 
 @takes_cluster
@@ -38,7 +36,7 @@ def report(
     located = locate(where)
     with open_client(where) as client:
         id = client.find_job(job)
-        located = replace(located, certificates=certificates_of(client.settings.cluster))
+        located = located.with_settings(client.settings)
     responses = collect(lambda path: _fetch(located, path), id)
     file.write_text(make_page(responses, id, rfc3339(time.time_ns() // 1_000_000)), encoding="utf-8")
 

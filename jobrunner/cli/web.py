@@ -36,7 +36,6 @@ token = typer.Typer(
 )
 RoleName = Literal["view", "submit", "operate"]
 NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
-_RESPONSE_TIMEOUT_S = 5.0
 _SOON_S, _LATER_S = 60, 600  # Ticket lifetime if we open the browser, and if the user does.
 _DAY_S, _DAYS_MAX = 86_400, 3_650
 
@@ -82,7 +81,7 @@ def ui(
         _show(f"http://{address}/{query}#t={ticket}", address, opens=browser)
 
     if port is None and certificates_of(settings.cluster) is None and all(map(_is_loopback, addresses)):
-        show(*_request_ticket(addresses, located.token, wanted))
+        show(*_request_ticket(addresses, located.token, wanted, timeout_s=settings.probe_timeout_s))
         return
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -116,7 +115,9 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
     return "?" + urlencode({"job": path.job, "attempt": str(path).partition("/")[2]}, safe="/")
 
 
-def _request_ticket(addresses: Sequence[str], token: str, wanted: _TicketRequest) -> tuple[str, str]:
+def _request_ticket(
+    addresses: Sequence[str], token: str, wanted: _TicketRequest, *, timeout_s: float
+) -> tuple[str, str]:
     """Return the address of the first responding master and its ticket. Raises Unavailable."""
     import urllib.request  # Slow to import.
 
@@ -126,7 +127,7 @@ def _request_ticket(addresses: Sequence[str], token: str, wanted: _TicketRequest
     for address in addresses:
         request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(wanted), headers)
         try:
-            with opener.open(request, timeout=_RESPONSE_TIMEOUT_S) as response:
+            with opener.open(request, timeout=timeout_s) as response:
                 return address, json.loads(response.read())["ticket"]
         except OSError as error:
             failure = error

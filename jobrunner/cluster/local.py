@@ -212,6 +212,7 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
 async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
+    round_s = cluster.settings().probe_timeout_s / 3  # Short, because dead daemons are noticed only between requests.
     missing: list[str] | None = None  # None while there is no leader.
     try:
         while time.monotonic() < deadline:
@@ -219,7 +220,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
             if cluster.file.ray is None and _just_died(cluster):
                 start_missing(cluster)
             try:
-                info = await masters.call(GetCluster(), deadline_s=1.0)
+                info = await masters.call(GetCluster(), deadline_s=round_s)
             except Unavailable:
                 missing = None
                 _start_problems(cluster, has_leader=False)

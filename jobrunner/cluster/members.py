@@ -34,9 +34,6 @@ from jobrunner.rpc.client import MasterClient
 
 Log = Callable[[str], None]
 
-_CHECK_S = 1.0  # Interval for checking that a new master's process is alive.
-_END_S = 3.0  # Time for a removed master to learn of its removal and exit.
-
 
 class Group(msgspec.Struct, frozen=True):
     """A connection to the group of masters."""
@@ -138,7 +135,7 @@ def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) ->
         cluster = _read_original(directory)
         member, master_id = asyncio.run(leave(cluster))
         for daemon in [daemon for daemon in cluster.file.masters if daemon.member == member]:
-            _wait_ended(daemon)
+            _wait_ended(daemon, timeout_s=cluster.settings().probe_timeout_s)
             stop_daemons([daemon])
             aside = set_aside(cluster.path / f"master-{master_id}")
             if aside is not None:
@@ -209,10 +206,11 @@ async def _join(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> 
 async def _promote(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> None:
     """Wait for a learner to catch up, and promote it to voter."""
     log(f"master {daemon.id} (member {daemon.member}) is catching up")
-    deadline = time.monotonic() + cluster.settings().cluster.join_timeout_ms / 1000
+    settings = cluster.settings()
+    deadline = time.monotonic() + settings.cluster.join_timeout_ms / 1000
     while True:
         try:
-            await group.call(PromoteMaster(daemon.member), deadline_s=_CHECK_S)
+            await group.call(PromoteMaster(daemon.member), deadline_s=settings.probe_timeout_s)
             return
         except Unavailable as error:
             if ended := start_error(cluster, "master", daemon):
@@ -223,8 +221,9 @@ async def _promote(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) 
                 ) from None
 
 
-def _wait_ended(daemon: Daemon) -> None:
-    deadline = time.monotonic() + _END_S
+def _wait_ended(daemon: Daemon, *, timeout_s: float) -> None:
+    """Give a removed master time to learn of its removal and exit."""
+    deadline = time.monotonic() + timeout_s
     while daemon.alive and time.monotonic() < deadline:
         time.sleep(0.02)
 

@@ -254,7 +254,8 @@ def _check_unreachable(cluster: ClusterDir) -> None:
         http = new_session(cluster.token, certificates_of(cluster.settings().cluster))
         try:
             masters = {MemberId(daemon.member): daemon.address for daemon in cluster.file.masters}
-            return list(await fetch_peer_statuses(http, MemberId("nobody"), masters))
+            timeout_s = cluster.settings().probe_timeout_s
+            return list(await fetch_peer_statuses(http, MemberId("nobody"), masters, timeout_s=timeout_s))
         finally:
             await http.close()
 

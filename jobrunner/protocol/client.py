@@ -517,7 +517,7 @@ class TaskColumns(Message, frozen=True):
     written_kib: bytes = b""  # u32, rounded up
 
 
-class MasterInfo(Value, frozen=True):
+class MasterInfo(Value, frozen=True, omit_defaults=True):
     id: int
     member: str
     address: str
@@ -528,6 +528,8 @@ class MasterInfo(Value, frozen=True):
     applied_index: int
     level: int = 1  # The highest log level that it supports.
     sync_ms: float | None = None  # 99th percentile of disk sync latency since startup. None: unknown.
+    missing_blobs: int = 0  # Large blobs of active jobs that it has yet to copy.
+    has_backlog: bool = False  # It has not caught up since it started (see master/service/large_blobs.py).
 
 
 class WorkerInfo(Value, frozen=True):

@@ -111,6 +111,7 @@ class MasterView(View, frozen=True):
     """A master. `role` is leader, follower, candidate, learner or down.
 
     `level` is the newest log format that it supports. `sync_ms` is the 99th percentile of its disk sync latency.
+    `missing_blobs` counts the files of active jobs' shipped data that it has yet to copy from other masters.
     """
 
     id: int
@@ -123,6 +124,7 @@ class MasterView(View, frozen=True):
     applied_index: int
     level: int
     sync_ms: float | None
+    missing_blobs: int
 
 
 class LoadView(View, frozen=True):

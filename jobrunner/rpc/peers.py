@@ -24,7 +24,6 @@ logger = logging.getLogger(__name__)
 
 _REDIAL_START_S = 0.02
 _REDIAL_MAX_S = 0.5
-_DIAL_S = 2.0  # The kernel accepts connections for a suspended process, which never responds.
 
 OnMember = Callable[[MemberId], None]
 
@@ -134,7 +133,7 @@ class PeerLinks:
                 reached_at=self._address,
                 decode=_refuse,
                 settings=self._settings,
-                timeout_s=_DIAL_S,
+                timeout_s=self._settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
                 session=self._session,
                 clock=self._clock,
             )

@@ -66,9 +66,15 @@ class RaftSection(Section, frozen=True):
     """Timeouts and sizes of the replicated log, with either protocol."""
 
     heartbeat_ms: Annotated[int, about("interval of the leader's heartbeats", unit="ms", ge=5)] = 50
-    election_ms: Annotated[int, about("election timeout, randomized between this and twice this", unit="ms", ge=50)] = (
-        500
-    )
+    election_ms: Annotated[
+        int,
+        about(
+            "election timeout, randomized between this and twice this; a daemon counts as down if it does not answer "
+            "within 6 times this, or a quarter of limits.call_timeout_ms if that is longer",
+            unit="ms",
+            ge=50,
+        ),
+    ] = 500
     append_bytes_max: Annotated[
         int, about("size of the entries per message on the control connection", unit="bytes", ge=1024)
     ] = 65_536
@@ -545,3 +551,12 @@ class Settings(Section, frozen=True):
     limits: LimitsSection = LimitsSection()
     queues: dict[str, QueueSection] = {}
     notify: dict[str, SinkSection] = {}
+
+    @property
+    def probe_timeout_s(self) -> float:
+        """The time in which a daemon must accept a new connection and answer a small request, or count as down.
+
+        TCP, TLS, the WebSocket upgrade, the greeting and the request take five round trips, and a round trip is shorter
+        than the election timeout of any group that works.
+        """
+        return max(6 * self.raft.election_ms, self.limits.call_timeout_ms / 4) / 1000

@@ -12,8 +12,6 @@ from jobrunner.web.authorization import Authorizer, Caller
 from jobrunner.web.frontend import FrontEnd, HealthCheck, UiServer
 from jobrunner.web.source import LogChunk, read_log
 
-_RESPONSE_TIMEOUT_S = 10.0
-
 
 class ClientSource:
     """A Source backed by a client connection (see source.py)."""
@@ -25,12 +23,12 @@ class ClientSource:
         self.http = self.masters.session
 
     async def call(self, message: Message) -> Message:
-        response = await self.masters.call(message, deadline_s=_RESPONSE_TIMEOUT_S, timeout_s=_RESPONSE_TIMEOUT_S)
+        response = await self.masters.call(message, deadline_s=self.settings.limits.call_timeout_ms / 1000)
         assert isinstance(response, Message)
         return response
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-        return await read_log(self.http, info, stream, offset, await self._readers_of_store())
+        return await read_log(self, info, stream, offset, await self._readers_of_store())
 
     async def _readers_of_store(self) -> list[str]:
         """Return the workers that can read worker.logs_url."""

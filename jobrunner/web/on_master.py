@@ -16,7 +16,6 @@ from jobrunner.web.metrics import METRICS, metrics_response
 from jobrunner.web.run_link import RUN_USER, run_ticket
 from jobrunner.web.source import LogChunk, read_log
 
-_LEADER_S = 5.0  # Timeout for reaching the leader.
 _BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.
 
 
@@ -52,7 +51,8 @@ class MasterSource:
         return False
 
     async def _call_leader(self, message: Message) -> Message:
-        response = await self._connection().call(message, deadline_s=_LEADER_S, timeout_s=_LEADER_S)
+        timeout_s = 2 * self.settings.probe_timeout_s  # The leader may have to probe other masters in turn.
+        response = await self._connection().call(message, deadline_s=timeout_s, timeout_s=timeout_s)
         assert isinstance(response, Message)
         return response
 
@@ -68,7 +68,7 @@ class MasterSource:
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         live = self._parts.master.state.sessions.live.values() if self.settings.worker.logs_url else ()
-        return await read_log(self.http, info, stream, offset, [one.address for one in live])
+        return await read_log(self, info, stream, offset, [one.address for one in live])
 
     def index(self) -> int:
         return self._parts.driver.status().applied_index
@@ -118,11 +118,14 @@ class MasterWebHandler:
 
     def _health(self) -> list[HealthCheck]:
         status = self._parts.driver.status()
+        is_voter = any(one.id == self._parts.config.member for one in status.members.voters)
         return [
             HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),
             HealthCheck("leader", ok=status.leader is not None),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
+            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),
+            HealthCheck("voter", ok=is_voter),
         ]
 
     async def close(self) -> None:

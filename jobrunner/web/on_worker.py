@@ -47,7 +47,6 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
 
 
 _KNOWN_S = 10.0  # A revoked token may still be accepted for this long.
-_RESPONSE_TIMEOUT_S = 2.0
 _KNOWN_MAX = 1_000
 
 
@@ -102,9 +101,7 @@ class WorkerWebHandler:
             return known
         try:
             request = ReadKeys(generation_key(user), exact=True)
-            keys = await self._parts.masters.call(
-                request, deadline_s=_RESPONSE_TIMEOUT_S, timeout_s=_RESPONSE_TIMEOUT_S
-            )
+            keys = await self._parts.masters.call(request, deadline_s=self._parts.config.settings.probe_timeout_s)
         except JobrunnerError:
             return known
         assert isinstance(keys, Keys)

@@ -57,30 +57,28 @@ class Source(Protocol):
         ...
 
 
-_WORKER_S = 2.0
 _OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 
 
-async def read_log(
-    http: HttpSession, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()
-) -> LogChunk:
-    """Implement Source.log. `http` must carry the cluster's credentials.
+async def read_log(source: Source, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()) -> LogChunk:
+    """Implement Source.log.
 
     `others` are the addresses of workers that can read `worker.logs_url`, if it is set.
     """
     for worker in (info.worker, *islice(others, _OTHERS_MAX)):
         with contextlib.suppress(Unavailable):
-            return await log_of_worker(http, replace(info, worker=worker), stream, offset)
+            return await log_of_worker(source, replace(info, worker=worker), stream, offset)
     return retained_log(info, stream, offset)
 
 
-async def log_of_worker(http: HttpSession, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+async def log_of_worker(source: Source, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Fetch a log chunk from the attempt's worker. Raises Unavailable if the worker or the log is gone."""
     if not info.worker:
         raise Unavailable(f"attempt {info.attempt}: its worker is gone")
+    http = source.http
     url = http.url("http", info.worker, f"/logs/{info.attempt}?{urlencode({'stream': stream, 'offset': offset})}")
     try:
-        async with asyncio.timeout(_WORKER_S), http.client.get(url) as response:
+        async with asyncio.timeout(source.settings.probe_timeout_s), http.client.get(url) as response:
             if response.status == 404 and info.state == "running":  # No output yet.
                 return LogChunk(b"", 0, 0, "worker")
             if response.status != 200:

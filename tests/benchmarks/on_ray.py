@@ -87,7 +87,6 @@ def main() -> None:
     words.add_argument("--rounds", type=int, default=3)
     words.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS), help="parts to measure")
     asked = words.parse_args()
-    os.environ.setdefault("RAY_AUTH_MODE", "disabled")
     home = Path(tempfile.mkdtemp(prefix="jobrunner-bench-ray-"))
     rows = Rows()
     try:

@@ -28,6 +28,7 @@ from jobrunner.cluster.ray.autoscaling_policy import Limits, Plan, Worker, bette
 from jobrunner.cluster.ray.daemon import (
     DaemonSpec,
     DaemonStatus,
+    connect_timeout_s,
     files_of_others,
     home_of,
     is_bootstrapped,
@@ -65,7 +66,7 @@ logger = logging.getLogger(__name__)
 
 AUTOSCALER = "-scaler-0"  # Suffix of the actor's name.
 REASON = "not needed, or its node is draining"  # Marks the autoscaler's own drains, so that it leaves others alone.
-_CONNECT_S = 30.0
+_STOP_S = 30.0
 _CALL_TIMEOUT_S = 5.0  # Timeout for actor calls.
 _PAUSE_S = 1.0
 
@@ -87,7 +88,7 @@ class Autoscaler:
     def stop(self) -> None:
         """Stop scaling. After this returns, no worker is added or removed."""
         self._stopping.set()
-        self._thread.join(_CONNECT_S)
+        self._thread.join(_STOP_S)
         self._request_nodes([])
 
     def remove(self) -> None:
@@ -112,7 +113,7 @@ class Autoscaler:
 
     async def _scale(self, cluster: ClusterDir) -> None:
         section = cluster.settings().ray
-        async with group_of(cluster, _CONNECT_S) as group:
+        async with group_of(cluster, connect_timeout_s(cluster)) as group:
             while not self._stopping.is_set():
                 leaving = await asyncio.to_thread(draining_nodes)
                 if section.workers_max or leaving:
@@ -125,7 +126,7 @@ class Autoscaler:
         `leaving` maps draining nodes to the seconds until Ray removes them.
         """
         section = cluster.settings().ray
-        info = await group.masters.call(GetCluster(), deadline_s=_CONNECT_S)
+        info = await group.masters.call(GetCluster(), deadline_s=group.timeout_s)
         assert isinstance(info, ClusterInfo), info
         actors = await asyncio.to_thread(actors_of, cluster)
         draining = await asyncio.to_thread(_on_draining_nodes, actors, leaving) if leaving else {}
@@ -171,7 +172,7 @@ class Autoscaler:
             self._started.add(number)
         for number, on in [*((n, True) for n in plan.drain), *((n, False) for n in plan.resume)]:
             with contextlib.suppress(Refused):  # The worker has just exited.
-                await group.masters.call(DrainWorker(number, on, REASON), deadline_s=_CONNECT_S)
+                await group.masters.call(DrainWorker(number, on, REASON), deadline_s=group.timeout_s)
                 logger.info("worker %d %s", number, "drains" if on else "is needed again")
         for number in plan.move:
             await asyncio.to_thread(_end, actors[number], restart=True)
@@ -209,14 +210,14 @@ async def _jobs(group: Group) -> list[JobStatus]:
     jobs: list[JobStatus] = []
     last: JobId | None = None
     while True:
-        page = await group.masters.call(ListJobs(after=last), deadline_s=_CONNECT_S)
+        page = await group.masters.call(ListJobs(after=last), deadline_s=group.timeout_s)
         assert isinstance(page, JobList), page
         jobs, last = jobs + page.jobs, page.last
         if not page.more:
             break
     for number, job in enumerate(jobs):
         if job.state is JobState.RUNNING and len(job.stages) > 2:  # A job list omits the edges.
-            status = await group.masters.call(GetJob(job.id), deadline_s=_CONNECT_S)
+            status = await group.masters.call(GetJob(job.id), deadline_s=group.timeout_s)
             assert isinstance(status, JobStatus), status
             jobs[number] = status
     return jobs
@@ -247,7 +248,7 @@ async def _transfer_leadership(group: Group, info: ClusterInfo, draining: Collec
     better = better_leader(info.leader, followers, draining)
     if better is not None:
         with contextlib.suppress(Refused, Unavailable):  # The next `_reconcile` retries.
-            await group.masters.call(TransferLeadership(better), deadline_s=_CONNECT_S)
+            await group.masters.call(TransferLeadership(better), deadline_s=group.timeout_s)
             logger.info("transferred leadership to master %d from %s, whose node is draining", better, info.leader)
 
 
@@ -255,7 +256,7 @@ def _end(actor: Any, *, restart: bool = False) -> None:
     """Stop a worker's daemon and kill its actor. With `restart`, Ray restarts the actor on another node."""
     ray = import_ray()
     with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
-        ray.get(actor.stop.remote(), timeout=_CONNECT_S)
+        ray.get(actor.stop.remote(), timeout=_STOP_S)
     ray.kill(actor, no_restart=not restart)
 
 

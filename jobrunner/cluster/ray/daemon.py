@@ -123,7 +123,6 @@ _BACKOFF_S, _BACKOFF_S_MAX = 0.1, 5.0  # Initial and maximum restart backoff.
 _STOP_S = 15.0  # Grace period between SIGTERM and SIGKILL.
 _CALL_TIMEOUT_S = 5.0  # Timeout for calls to other actors.
 _CHECK_S = 1.0  # Interval for polling for the cluster's files.
-_CONNECT_S = 30.0  # Timeout for reaching the masters.
 
 
 class DaemonSpec(msgspec.Struct, frozen=True):
@@ -156,6 +155,11 @@ class DaemonStatus(msgspec.Struct, frozen=True):
 def home_of(root: str, node: str, cluster_id: str) -> Path:
     """Return the cluster's directory on a node. Raises ValueError, KeyError or IndexError for an invalid `root`."""
     return Path(root.format(node=node)) / cluster_id
+
+
+def connect_timeout_s(cluster: ClusterDir) -> float:
+    """Return how long an actor tries to reach the masters before it asks Ray for their addresses again."""
+    return cluster.settings().limits.connect_timeout_ms / 2000
 
 
 def actor_name(cluster_id: str, role: str, number: int) -> str:
@@ -386,7 +390,8 @@ class DaemonActor:
         if self._spec.role != "master" or self._was_replaced or self._stopping.is_set():
             return False
         try:
-            wait_for_quorum(ClusterDir.read(self._home), timeout_s=_CONNECT_S)
+            cluster = ClusterDir.read(self._home)
+            wait_for_quorum(cluster, timeout_s=connect_timeout_s(cluster))
         except JobrunnerError as error:
             logger.warning(
                 "master %d is not replaced, because the others are unreachable: %s", self._spec.number, error
@@ -409,7 +414,10 @@ class DaemonActor:
         while cluster.master(self._spec.number).joins and not self._stopping.is_set():
             try:
                 replace_lost_master(
-                    cluster, self._spec.number, timeout_s=_CONNECT_S, log=lambda line: logger.info("%s", line)
+                    cluster,
+                    self._spec.number,
+                    timeout_s=connect_timeout_s(cluster),
+                    log=lambda line: logger.info("%s", line),
                 )
                 return
             except JobrunnerError as error:

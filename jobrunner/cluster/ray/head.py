@@ -21,12 +21,10 @@ from jobrunner.host import is_loopback
 from jobrunner.spec.settings import Settings
 from jobrunner.system import process_alive, process_started
 
-_HEAD_S = 120.0  # Startup timeout for a new Ray head, allowing for a busy machine.
+_HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
 _REPORT_S = 1.0  # Time for the nodes to report their resources.
-_CONNECT_S = 3.0  # Connect timeout for Ray's GCS.
-_HANDSHAKE_S = 10.0  # Timeout for the GCS's first response.
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
 _SETTINGS_FRAME = 4
 
@@ -48,11 +46,10 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
     ray = import_ray()
     if ray.is_initialized():
         return True
-    if not is_reachable(address):  # Ray's client would retry for minutes.
+    if not is_reachable(address, settings):  # Ray's client would retry for minutes.
         if not must:
             return False
         raise Unavailable(f"cannot reach a Ray cluster at {address}: is its head up, and is this the port of its GCS?")
-    _enable_token(address)
     try:
         _init(address, settings)
     except (ConnectionError, RuntimeError, ValueError) as error:
@@ -143,6 +140,7 @@ def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) 
 def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, int]:
     """Start a local Ray head with `cpus` CPUs. It outlives this command."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    _create_token()
     port = free_ports("127.0.0.1", 1)[0]
     log = directory / "ray.log"
     argv = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
@@ -154,16 +152,26 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
             env={**os.environ, "RAY_gcs_rpc_server_reconnect_timeout_s": str(settings.ray.reconnect_timeout_s)},
         )  # fmt: skip
     address = f"127.0.0.1:{port}"
-    deadline = time.monotonic() + _HEAD_S
-    while time.monotonic() < deadline and process.poll() is None:
+    timeout_s = max(_HEAD_S_MIN, settings.cluster.start_timeout_ms / 1000)
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        if process.poll() is not None:
+            raise Unavailable(f"Ray exited with status {process.returncode}: {_last_error(log)}; see {log}")
         if connect(address, settings, must=False):
             return address, process.pid
         time.sleep(_POLL_S)
     process.kill()
-    raise Unavailable(f"Ray did not start within {_HEAD_S:g} s: see {log}")
+    raise Unavailable(f"Ray did not start within {timeout_s:g} s: see {log}")
 
 
-def is_reachable(address: str) -> bool:
+def _last_error(log: Path) -> str:
+    """Return the last line of Ray's output that names an error, or else its last line."""
+    lines = log.read_text(errors="replace").strip().splitlines()
+    errors = [line for line in lines if "Error" in line]
+    return (errors or lines or ["no output"])[-1].strip()
+
+
+def is_reachable(address: str, settings: Settings) -> bool:
     """Return True if the server at `address` speaks gRPC, like Ray's GCS. Raises SpecError for a bad address.
 
     Ray's client would block indefinitely on a hung GCS or an unrelated server.
@@ -172,10 +180,10 @@ def is_reachable(address: str) -> bool:
     if not host or not port.isdecimal() or not 0 < int(port) < 65_536 or address.startswith("ray://"):
         raise SpecError(f"--ray: found {address!r}, allowed: the host:port of a running Ray's GCS")
     try:
-        with socket.create_connection((host, int(port)), _CONNECT_S) as connection:
+        with socket.create_connection((host, int(port)), settings.probe_timeout_s) as connection:
             if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
                 return True
-            connection.settimeout(_HANDSHAKE_S)
+            connection.settimeout(settings.limits.call_timeout_ms / 1000)
             connection.sendall(_HELLO)
             head = connection.recv(9, socket.MSG_WAITALL)
     except OSError:
@@ -203,21 +211,14 @@ def first_line(error: BaseException) -> str:
 # Ray has no public equivalent of these. Keep every use of `ray._private` in this section.
 
 
-def _enable_token(address: str) -> None:
-    """Make Ray's client send this user's authentication token to a local Ray.
-
-    In some versions, `ray start` requires the token if one exists, but the client sends it only if it discovered the
-    address itself.
-    """
+def _create_token() -> None:
+    """Create this user's token in ~/.ray if Ray needs one. `ray.init()` does so for a new Ray, but not `ray start`."""
+    import_ray()
+    setup = importlib.import_module("ray._private.authentication.authentication_token_setup")
     try:
-        socket.create_server((address.rpartition(":")[0], 0)).close()
-        setup: Any = importlib.import_module("ray._private.authentication.authentication_token_setup")
-    except (OSError, ImportError):  # Ray is remote, so RAY_AUTH_MODE applies, or it has no token support.
-        return
-    enable = getattr(setup, "_enable_token_auth", None)  # Absent in versions that use only RAY_AUTH_MODE.
-    loader = getattr(setup, "AuthenticationTokenLoader", None)
-    if enable and loader and "RAY_AUTH_MODE" not in os.environ and loader.instance().has_token(ignore_auth_mode=True):
-        enable()
+        setup.ensure_token_if_auth_enabled(create_token_if_missing=True)
+    except (OSError, RuntimeError) as error:
+        raise SpecError(f"--ray: cannot create a token for Ray: {first_line(error)}; set RAY_AUTH_TOKEN") from None
 
 
 def _address_here() -> str:

@@ -59,7 +59,6 @@ from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system import process_started
 
-_CALL_TIMEOUT_S = 10.0  # Timeout for an actor's status.
 _STOP_S = 20.0
 TLS_DIRECTORY = "tls"
 
@@ -304,7 +303,8 @@ def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
     actors = {name: actor for name, actor in actors_of(cluster).items() if not name.endswith(AUTOSCALER)}
     calls = {name: actor.status.remote() for name, actor in actors.items()}
     if calls:
-        ray.wait(list(calls.values()), num_returns=len(calls), timeout=_CALL_TIMEOUT_S)
+        timeout_s = cluster.settings().limits.call_timeout_ms / 1000
+        ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s)
     statuses: dict[str, DaemonStatus | None] = {}
     for name, call in calls.items():
         statuses[name] = None

@@ -35,10 +35,9 @@ from jobrunner.rpc.tls import certificates_of
 logger = logging.getLogger(__name__)
 
 PATH = "/testimony/"
-_RESPONSE_S = 0.5
 _RESPONSE_BYTES_MAX = 4096
 _POLL_S = 0.1
-_WAIT_FOR_ALL_S = 10.0  # How long a new group waits for all its masters before a majority suffices.
+_WAIT_FOR_ALL_PROBES = 4  # A new group waits this many probe timeouts for all its masters, before a majority suffices.
 _REMIND_S = 10.0
 
 
@@ -68,13 +67,13 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
 
 
 async def fetch_peer_statuses(
-    http: HttpSession, member: MemberId, others: Mapping[MemberId, str]
+    http: HttpSession, member: MemberId, others: Mapping[MemberId, str], *, timeout_s: float
 ) -> dict[MemberId, PeerStatus]:
-    """Fetch each peer's status for `member`. Peers that do not respond promptly are omitted."""
+    """Fetch each peer's status for `member`. Peers that do not respond in time are omitted."""
 
     async def one(address: str) -> PeerStatus | None:
         try:
-            body = await fetch(http, address, PATH + member, bytes_max=_RESPONSE_BYTES_MAX, timeout_s=_RESPONSE_S)
+            body = await fetch(http, address, PATH + member, bytes_max=_RESPONSE_BYTES_MAX, timeout_s=timeout_s)
             return msgspec.json.decode(body, type=PeerStatus)
         except (JobrunnerError, msgspec.MsgspecError) as error:
             logger.debug("no peer status from %s: %s", address, error)
@@ -90,7 +89,7 @@ async def check_no_lost_state(config: MasterConfig, store: Store) -> None:
     others = {one: address for one, address in named.items() if one != config.member}
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
-        peers = await fetch_peer_statuses(http, config.member, others)
+        peers = await fetch_peer_statuses(http, config.member, others, timeout_s=config.settings.probe_timeout_s)
     finally:
         await http.close()
     check_not_outdated(
@@ -170,10 +169,11 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     await server.start(sock, host, port)
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
+        timeout_s = config.settings.probe_timeout_s
         began = reminded = time.monotonic()
         while not stop.is_set():
-            peers |= await fetch_peer_statuses(http, config.member, others)
-            wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_S
+            peers |= await fetch_peer_statuses(http, config.member, others, timeout_s=timeout_s)
+            wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_PROBES * timeout_s
             admission = admit_new(record.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
                 BootstrapRecord(record.directory, {one: response.new for one, response in peers.items()}).write(

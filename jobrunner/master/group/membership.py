@@ -6,7 +6,7 @@ Only the leader changes the membership, one member at a time. Requests are idemp
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -28,14 +28,15 @@ from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.peers import master_list
 from jobrunner.master.state.commands import RecordEvent
+from jobrunner.protocol.client import MasterInfo
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.client import MasterClient
+from jobrunner.spec.settings import RaftSection
 
 logger = logging.getLogger(__name__)
 
 _CHECK_S = 1.0  # Time between checks for lost masters.
-_UNRESPONSIVE_S = 1.0  # A member that is unreachable for this long is lost if another one listens at its address.
 _ISOLATED_S = 3.0  # After this long without a leader, a master checks with its peers whether it is still a member.
 
 
@@ -52,6 +53,7 @@ class GroupMembership:
     """Handles membership changes.
 
     `leading` raises NotLeader on a non-leader. `addresses` returns the peers' addresses. `on_fatal` exits the process.
+    `info_of` asks a member for its status.
     """
 
     def __init__(
@@ -61,12 +63,14 @@ class GroupMembership:
         *,
         leading: Callable[[], object],
         addresses: Callable[[], list[str]],
+        info_of: Callable[[MemberId], Awaitable[MasterInfo]],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._config = config
         self._driver = driver
         self._leading = leading
         self._addresses = addresses
+        self._info_of = info_of
         self._on_fatal = on_fatal
         self._replacing: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
@@ -120,12 +124,14 @@ class GroupMembership:
         return master_list(await self._driver.add_learner(Member(MemberId(wanted.member), wanted.id, wanted.address)))
 
     async def promote(self, member: MemberId) -> MasterList:
-        """Promote a learner to voter. Raises Unavailable until it has caught up."""
+        """Promote a learner to voter. Raises Unavailable until it has the log and the large blobs."""
         self._leading()
         if self._is_voter(member):
             return await self.masters()
         if any(one.member == member and not one.caught_up for one in self._driver.status().followers):
             raise Unavailable(f"{member} has not caught up yet")
+        if self._is_member(member):
+            await self._check_backlog(member)
         await self._check_quorum(lambda voters: voters | {member}, member)
         try:
             return master_list(await self._driver.promote(member))
@@ -140,11 +146,32 @@ class GroupMembership:
         self._leading()
         if not self._is_member(member):
             return await self.masters()
+        await self._check_copies_remain(member)
         await self._check_quorum(lambda voters: voters - {member}, member)
         if not self._is_member(member):  # A concurrent request removed it.
             return await self.masters()
         logger.info("removing member %s", member)
         return master_list(await self._driver.remove(member))
+
+    async def _check_backlog(self, learner: MemberId) -> None:
+        """Raise Unavailable unless a learner has the large blobs of the jobs that were active when it joined."""
+        info = await self._info_of(learner)
+        if info.role == "down":
+            raise Unavailable(f"{learner} does not respond")
+        if info.has_backlog:
+            raise Unavailable(f"{learner} is still copying the data of active jobs ({info.missing_blobs} files left)")
+
+    async def _check_copies_remain(self, leaving: MemberId) -> None:
+        """Raise Unavailable while too few of the other voters have copied the large blobs from a responsive one."""
+        status, settings = self._driver.status(), self._config.settings
+        responsive = self._responsive(status, within_ms=settings.raft.election_ms)
+        if leaving not in responsive or not self._is_voter(leaving):
+            return
+        staying = [one.id for one in status.members.voters if one.id != leaving]
+        infos = await asyncio.gather(*(self._info_of(one) for one in staying if one in responsive))
+        copying = [str(info.id) for info in infos if info.missing_blobs]
+        if copying and len(infos) - len(copying) < quorums_of(len(staying), settings.cluster.commit_quorum).commit:
+            raise Unavailable(f"the data of active jobs has yet to be copied to master {' and '.join(copying)}")
 
     def _is_voter(self, member: MemberId) -> bool:
         return any(one.id == member for one in self._driver.status().members.voters)
@@ -231,8 +258,7 @@ class GroupMembership:
         if self._replacing is not None:
             return
         assert self._led_since is not None
-        after_s = self._config.settings.raft.replace_after_ms / 1000
-        lost = replaceable(self._driver, after_s=after_s or math.inf, led_s=now - self._led_since)
+        lost = replaceable(self._driver, self._config.settings.raft, led_s=now - self._led_since)
         if lost is not None:
             self._replacing = asyncio.get_running_loop().create_task(self._replace(*lost))
 
@@ -241,8 +267,8 @@ class GroupMembership:
 
     async def _replace(self, old: Member, new: Member) -> None:
         try:
-            logger.warning("master %d: member %s is lost, replacing it with %s", old.master_id, old.id, new.id)
             await self.promote(new.id)
+            logger.warning("master %d: member %s is lost, replacing it with %s", old.master_id, old.id, new.id)
             await self.remove(old.id)
         except JobrunnerError as error:
             logger.info("master %d is not replaced yet: %s", old.master_id, error)
@@ -301,7 +327,7 @@ class GroupMembership:
             return None
         others = self._others()
         try:
-            group = await others.call(GetMasters(), deadline_s=_ISOLATED_S)
+            group = await others.call(GetMasters(), deadline_s=self._config.settings.probe_timeout_s)
         except JobrunnerError:
             return None
         finally:
@@ -323,11 +349,14 @@ class GroupMembership:
         return masters
 
 
-def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member, Member] | None:
+def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[Member, Member] | None:
     """Find a lost voter and a member with the same master id that can replace it.
 
-    A voter is lost after being unreachable for `after_s`, or sooner if the other member listens at its address.
+    A voter is lost after being unreachable for `raft.replace_after_ms`, or for the longest election timeout if the
+    other member listens at its address.
     """
+    after_s = section.replace_after_ms / 1000 or math.inf
+    unresponsive_s = 2 * section.election_ms / 1000
     status = driver.status()
     known: dict[MemberId, FollowerStatus] = {one.member: one for one in status.followers}
     for old in status.members.voters:
@@ -337,7 +366,7 @@ def replaceable(driver: Driver, *, after_s: float, led_s: float) -> tuple[Member
         silent_s = led_s if found.responded_ms is None else found.responded_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
             if new.master_id == old.master_id and new.id != old.id and new.id in known:
-                timeout_s = min(after_s, _UNRESPONSIVE_S) if new.address == old.address else after_s
+                timeout_s = min(after_s, unresponsive_s) if new.address == old.address else after_s
                 responded = known[new.id].responded_ms
                 is_responsive = responded is not None and responded / 1000 < timeout_s
                 if silent_s >= timeout_s and is_responsive and known[new.id].caught_up:

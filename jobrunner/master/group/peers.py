@@ -24,7 +24,6 @@ from jobrunner.rpc.peers import PeerLinks
 
 logger = logging.getLogger(__name__)
 
-PROBE_S = 3.0  # Timeout of a query to another master. Allows for a busy host, or a TLS handshake across continents.
 _KNOWN_DOWN_S = 0.5  # A master that is already down delays each status request by only this much.
 _MEMBER_BYTES_MAX = 65_536
 
@@ -137,7 +136,7 @@ class Roster:
     async def infos(self, own: MasterInfo) -> list[MasterInfo]:
         """Return the status of all members, sorted by id. Unresponsive ones are "down", with their last known pid."""
         members = [member for member in self.peers if member not in self._leaving]
-        found = await asyncio.gather(*(self._info_of(member, own) for member in members))
+        found = await asyncio.gather(*(self.info_of(member, own) for member in members))
         return sorted(found, key=lambda info: (info.id, info.member))
 
     async def close(self) -> None:
@@ -145,7 +144,7 @@ class Roster:
             probe.cancel()
         await asyncio.gather(*self._probes.values(), return_exceptions=True)
 
-    async def _info_of(self, member: MemberId, own: MasterInfo) -> MasterInfo:
+    async def info_of(self, member: MemberId, own: MasterInfo) -> MasterInfo:
         """Query a master. The probe outlives an impatient caller, so even a slow master is seen to recover."""
         if member == self._config.member:
             return own
@@ -161,8 +160,9 @@ class Roster:
     async def _probe(self, member: MemberId, peer: PeerAddress) -> MasterInfo:
         known = self._infos.get(member)
         info = MasterInfo(peer.master_id, member, peer.address, known.pid if known else None, "down", 0, 0, 0)
+        timeout_s = self._config.settings.probe_timeout_s
         try:
-            body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=PROBE_S)
+            body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=timeout_s)
             found = msgspec.json.decode(body, type=MasterInfo)
             if found.member == member:  # Otherwise a new master listens at the address of a lost one.
                 info = found

@@ -11,6 +11,9 @@ A client uploads each blob to one master, and submits the job once the blob is d
 entry. The log holds only the hashes. Each master then compares its files with its state: it fetches the missing blobs
 of active jobs, and deletes those of jobs that were cleaned up or never submitted. Jobs share no blobs, so deletion
 cannot race with submission.
+
+The blobs that a master lacks when its log has first caught up are its backlog. Until it has copied them, it is not
+ready and does not become a voter. Otherwise replacing the masters in turn could lose every copy.
 """
 
 import asyncio
@@ -46,7 +49,7 @@ _POLL_S = 2.0  # A request for a copy waits this long before it is answered with
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
 _RESERVE_BYTES = (64 << 20, 1 << 30)  # A blob must leave its own size free for the log, within these bounds.
-_TOO_LARGE, _NO_SPACE = 413, 507
+_NOT_FOUND, _TOO_LARGE, _NO_SPACE = 404, 413, 507
 
 
 class _Failures(msgspec.Struct, frozen=True):
@@ -74,6 +77,8 @@ class LargeBlobs:
         self._held: set[BlobId] = set()
         self._copies: dict[BlobId, asyncio.Task[None]] = {}
         self._failures: dict[BlobId, _Failures] = {}
+        self._lost: set[BlobId] = set()  # No other voter has an intact copy, so waiting for one would be futile.
+        self._backlog: set[BlobId] | None = None  # None until the log has caught up.
         self._may_copy = asyncio.Semaphore(_COPIES_MAX)
         self._transfers = 0
         self._receiving: list[tuple[JobId, int]] = []  # With the size, for which space is reserved.
@@ -102,15 +107,42 @@ class LargeBlobs:
         if state is None:
             self._used_at = dict.fromkeys(self._used_at, now)
             return
-        for job, record in state.active.items():
-            for large in record.submit.large_blobs:
-                blob = BlobId(job, large.hash)
-                if blob not in self._held and not self._is_backing_off(blob, now):
-                    self._start_copy(blob, large.bytes)
+        for blob, size in self._missing(state).items():
+            if not self._is_backing_off(blob, now):
+                self._start_copy(blob, size)
         self._used_at |= {job: now for job, _ in self._receiving}
         for job in list(self._used_at):
             if job not in state.active and (job in state.jobs or now - self._used_at[job] > ORPHAN_S):
                 await self._delete(job)
+
+    def awaited(self) -> set[BlobId]:
+        """Return the blobs of active jobs that this master has yet to copy."""
+        state = self._state()
+        if state is None:
+            return set()
+        return self._missing(state).keys() - self._lost
+
+    def has_backlog(self, *, is_log_current: bool) -> bool:
+        """Return whether this master may still lack a blob from before it caught up.
+
+        Later jobs do not count, or a master of a busy cluster might never become ready.
+        """
+        if self._state() is not None:
+            if self._backlog is not None:
+                self._backlog &= self.awaited()
+            elif is_log_current:
+                self._backlog = self.awaited()
+        return self._backlog is None or bool(self._backlog)
+
+    def _missing(self, state: MasterState) -> dict[BlobId, int]:
+        """Return the size of each blob of an active job that this master does not hold."""
+        sizes = {}
+        for job, record in state.active.items():
+            for large in record.submit.large_blobs:
+                blob = BlobId(job, large.hash)
+                if blob not in self._held:
+                    sizes[blob] = large.bytes
+        return sizes
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -161,7 +193,7 @@ class LargeBlobs:
         try:
             route = f"{blob.route}/copy?bytes={os.path.getsize(self._path(blob))}"
         except OSError:
-            return web.Response(status=404)
+            return web.Response(status=_NOT_FOUND)
         voters = self._voters()
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
@@ -224,15 +256,32 @@ class LargeBlobs:
             if not await asyncio.to_thread(link_copy, str(self._config.directory.parent), blob, path, verifies=False):
                 raise Unavailable("no master on this file system has the blob")
 
-        async def fetch(path: str) -> None:
-            addresses = random.sample([one.address for one in self._others()], len(self._others()))
-            await download(self._http, addresses, blob, path, bytes_max=size, is_durable=True)
-
         try:
             await self._store(blob, 0, link)
         except Unavailable:
             async with self._may_copy:
-                await self._store(blob, size, fetch)
+                await self._store(blob, size, lambda path: self._download(blob, size, path))
+
+    async def _download(self, blob: BlobId, size: int, path: str) -> None:
+        """Download a blob from any other voter, or note that it is lost. Raises as `download` does."""
+        others = self._others()
+        random.shuffle(others)
+        failure: JobrunnerError = Unavailable("there is no other master")
+        doubt: JobrunnerError | None = None  # The error of a voter that may have the blob.
+        for other in others:
+            try:
+                await download(self._http, [other.address], blob, path, bytes_max=size, is_durable=True)
+                return
+            except (Unavailable, Refused, CorruptData) as error:
+                failure = error
+                has_no_copy = isinstance(error, CorruptData) or error.fields.get("status") == _NOT_FOUND
+                is_predecessor = other.master_id == self._config.master_id  # It is being replaced as lost.
+                if not has_no_copy and not is_predecessor:
+                    doubt = error
+        if doubt is not None:
+            raise doubt
+        self._lost.add(blob)
+        raise failure
 
     # --- files -------------------------------------------------------------------------------------------------------
 
@@ -281,6 +330,7 @@ class LargeBlobs:
             if blob.job == job:
                 task.cancel()
         self._held = {blob for blob in self._held if blob.job != job}
+        self._lost = {blob for blob in self._lost if blob.job != job}
         self._failures = {blob: failed for blob, failed in self._failures.items() if blob.job != job}
         if await asyncio.to_thread(remove_tree, os.path.join(self._root, job)):
             del self._used_at[job]

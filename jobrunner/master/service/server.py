@@ -35,7 +35,7 @@ from jobrunner.master.group.bootstrap import PATH as PEER_STATUS_PATH
 from jobrunner.master.group.bootstrap import PeerStatusHandler, check_no_lost_state
 from jobrunner.master.group.corruption_monitor import CorruptionMonitor
 from jobrunner.master.group.membership import GroupMembership
-from jobrunner.master.group.peers import PROBE_S, Roster
+from jobrunner.master.group.peers import Roster
 from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, Proposal
 from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
@@ -203,8 +203,7 @@ class MasterServer:
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
         self._corruption = CorruptionMonitor(
             config.member, check_s=self.settings.raft.check_ms / 1000, propose=self.propose,
-            members=self._voters,
-            fetch=lambda address, path, most: fetch(self._http, address, path, bytes_max=most, timeout_s=PROBE_S),
+            members=self._voters, fetch=self._fetch,
         )  # fmt: skip
         self._server.add_get("/state-hash/{index}", self._corruption.handle)
         self._driver = Driver(
@@ -214,8 +213,9 @@ class MasterServer:
         )  # fmt: skip
         self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).handle)
         self.membership = GroupMembership(
-            config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses
-        )
+            config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses,
+            info_of=lambda member: self._roster.info_of(member, self._own_info()),
+        )  # fmt: skip
         parts = MasterParts(self, config, self._requests, self._driver, self._roster, self._server, self._http)
         self._web_handler = self._server.frontend = LazyHandler(load_web, parts)
 
@@ -257,6 +257,15 @@ class MasterServer:
     def _current_state(self) -> MasterState | None:
         """Return the state, unless there is no leader to bring it up to date."""
         return self.state if self._leader_address else None
+
+    def has_backlog(self) -> bool:
+        """Return whether this master has yet to catch up with the log and the large blobs since it started."""
+        status = self._driver.status()
+        has_joined = 0 < status.members.index <= status.applied_index
+        return self._large_blobs.has_backlog(is_log_current=has_joined and status.behind == 0)
+
+    async def _fetch(self, address: str, path: str, bytes_max: int) -> bytes:
+        return await fetch(self._http, address, path, bytes_max=bytes_max, timeout_s=self.settings.probe_timeout_s)
 
     def _removed(self) -> None:
         logger.warning("this master was removed from the group: stopping")
@@ -599,6 +608,7 @@ class MasterServer:
             self._config.master_id, self._config.member, roster.own_address, os.getpid(), str(status.role),
             status.epoch, status.commit_index, status.applied_index, LEVEL,
             self._driver.usage().sync_times.quantile_ms(0.99),
+            missing_blobs=len(self._large_blobs.awaited()), has_backlog=self.has_backlog(),
         )  # fmt: skip
 
     async def member_info(self) -> MemberInfo:

@@ -202,7 +202,7 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF_S, _BACKOFF_S_MAX = 0.05, 1.0
-_CONNECT_S = 4.0  # A firewall that drops packets is detected only by this timeout.
+_CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
 _DAMAGED_MAX = 2  # Checksum mismatches per partition. One may be a network error; two indicate a corrupt file.
 
 
@@ -268,7 +268,7 @@ class _Source:
             )
         )  # fmt: skip
         try:
-            connection.timeout = min(timeout_s, _CONNECT_S)
+            connection.timeout = _CONNECT_SHARE * timeout_s
             connection.connect()
             connection.sock.settimeout(timeout_s)
             maps = [(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers]

@@ -50,8 +50,8 @@ from jobrunner.worker.resources import tree_bytes
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
+_LEAVE_S_MIN = 1.0
 _CLEAN_UP_POLL_S = 1.0
-_LEAVE_S = 1.0
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
 _CHAR_BYTES_MAX = 4
@@ -247,7 +247,9 @@ class MasterSession:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
         if self._core.session and self._core.has_unfinished:
             with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
-                await self._masters.call(LeaveCluster(self._core.session), deadline_s=_LEAVE_S, timeout_s=_LEAVE_S)
+                await self._masters.call(
+                    LeaveCluster(self._core.session), deadline_s=max(_LEAVE_S_MIN, self._heartbeat_s)
+                )
 
     async def clean_up_late(self, plan: JobPlan) -> None:
         """Repeat the cleanup of a finished job, because an attempt may have written files after the first one."""

@@ -1,12 +1,17 @@
 """Real masters under partial network partitions. The simulator covers many more topologies."""
 
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 from jobrunner import Client
-from jobrunner.cluster.directory import add_master_entry
+from jobrunner.cluster.directory import add_master_entry, free_ports
 from jobrunner.cluster.local import start_daemons
 from jobrunner.cluster.members import add_master
 from jobrunner.testing.local import wait_until
+from tests.faults.linearizability.proxy import OTHERS, Network
 from tests.faults.linearizability.world import World, world
 
 # Allow for a busy machine: the worker's session must outlast the election.
@@ -72,3 +77,24 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
             client.kv.put("y", "after")
             item = client.kv.get("x")
             assert item is not None and item.value == b"49"
+
+
+def test_distant_masters_form_a_group(tmp_path: Path) -> None:
+    """A round trip takes 0.6 s, so every timeout on the way must follow `raft.election_ms`."""
+    command = [sys.executable, "-m", "jobrunner"]
+    with ExitStack() as stack:
+        network = Network({})
+        stack.callback(network.close)
+        ports = free_ports("127.0.0.1", 3)
+        options = ["--set=raft.election_ms=2000", "--set=raft.heartbeat_ms=200"]
+        for master_id, port in enumerate(ports):
+            options.append(f"--address={network.listen(master_id, ('127.0.0.1', port))}")
+            network.delay(0.3, (OTHERS, master_id), (master_id, OTHERS))
+        subprocess.run([*command, "cluster", "init", str(tmp_path / "files"), *options], check=True)
+        for master_id, port in enumerate(ports):
+            home = shutil.copytree(tmp_path / "files", tmp_path / f"host-{master_id}")
+            words = ["master", f"--config={home}/cluster.toml", f"--id={master_id}", f"--bind=127.0.0.1:{port}"]
+            process = stack.enter_context(subprocess.Popen([*command, *words, "--init"]))
+            stack.callback(process.kill)
+        with Client.from_dir(tmp_path / "files") as client:
+            assert "leader" in [master.role for master in client.cluster().masters]

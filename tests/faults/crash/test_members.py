@@ -1,11 +1,14 @@
 """Operator procedures on real masters while jobs run: replace, remove, back up, restore and recover."""
 
+import http.client
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,6 +33,7 @@ from tests.support.crash_cluster import (
     check_no_temporary_files,
     check_output,
     cluster_for,
+    entries,
     make_text,
     read_counts,
 )
@@ -37,6 +41,8 @@ from tests.support.crash_faults import make_ready
 from tests.support.crash_jobs import slow_reduce
 from tests.support.operator_commands import cluster_of, jobrunner
 from tests.support.protocols import FLEXIBLE, RAFT
+
+COPIES = "master-?/blobs/*/" + "?" * 64
 
 
 @dataclass(frozen=True)
@@ -178,23 +184,51 @@ def test_learner_that_is_down_does_not_break_status(field: Testbed, monkeypatch:
         cluster.client.remove_master(learner)
 
 
+def failed_checks(address: str) -> list[str]:
+    with closing(http.client.HTTPConnection(address, timeout=60)) as connection:
+        connection.request("GET", "/readyz?verbose")
+        return re.findall("(.*): failed", connection.getresponse().read().decode())
+
+
 def test_supervised_master_replaces_lost_one_automatically(tmp_path: Path, protocol: dict[str, object]) -> None:
-    """No operator is involved: the supervisor only restarts `master --join` with an empty disk."""
+    """No operator is involved: the supervisor only restarts `master --join` with an empty disk.
+
+    The new master is neither ready nor a voter while it lacks the shipped data of a waiting job.
+    """
     settings = {**SETTINGS, **protocol, "raft.replace_after_ms": 1000}
     with cluster_of(tmp_path, settings, workers=0) as cluster:
         lost = next(m for m in cluster.status().masters if m.role == "follower")
+        cluster.client.submit(slow_reduce, items=[os.urandom(1 << 20).hex()], output=tmp_path / "out")
+        wait_until(lambda: len(entries(cluster.directory, COPIES)) == 3, what="three copies")
         cluster.kill_master(lost.id)
         shutil.rmtree(cluster.directory / f"master-{lost.id}")
+        obstacle = cluster.directory / f"master-{lost.id}/blobs"  # A file in place of the directory delays the copy.
         words = ["master", "--config", str(cluster.directory / "cluster.toml"), "--id", str(lost.id), "--join"]
+        others = [daemon.pid for daemon in cluster.masters if daemon.id != lost.id]
+        for pid in others:
+            os.kill(pid, signal.SIGSTOP)
         with open(cluster.directory / "joined.log", "wb") as log:
             process = subprocess.Popen([sys.executable, "-m", "jobrunner", *words], stdout=log, stderr=log)
         try:
+            try:
+                wait_until((obstacle.parent / "member.json").exists, what="the new directory")
+                obstacle.touch()
+            finally:
+                for pid in others:
+                    os.kill(pid, signal.SIGCONT)
+            wait_until(lambda: "still copying the data" in cluster.logs(), what="a postponed promotion")
+            assert f"master {lost.id} has yet to copy 1 file" in jobrunner(cluster.directory, "masters", "list")
+            assert "learner" in [m.role for m in cluster.status().masters]
+            assert failed_checks(lost.address) == ["shipped data", "voter"]
+            obstacle.unlink()
 
             def replaced() -> bool:
                 masters = cluster.status().masters
                 return sorted(m.role for m in masters) == ["follower", "follower", "leader"]
 
             wait_until(replaced, what="the replacement")
+            assert len(entries(cluster.directory, COPIES)) == 3
+            assert failed_checks(lost.address) == []
             assert lost.member not in {m.member for m in cluster.status().masters}
             assert process.pid in {m.pid for m in cluster.status().masters}
         finally:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
-from tests.integration.ray.nodes import MIB, ask_ray
+from tests.integration.ray.nodes import MIB, ask_ray, create_token
 
 _NODE = "ray.worker.small"
 
@@ -24,6 +24,7 @@ class AutoscaledRay:
     """A head with capacity for one master, and up to `nodes` single-CPU nodes."""
 
     def __init__(self, nodes: int) -> None:
+        create_token()
         # Short, because Ray's sockets are created under it.
         self._home = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))
         # The node's own address, which Ray gives to nodes that its provider starts.

@@ -1,5 +1,6 @@
 """One Ray with three nodes for all tests here: starting one costs more than most of them."""
 
+import os
 from collections.abc import Iterator
 
 import pytest
@@ -7,8 +8,24 @@ import pytest
 from tests.integration.ray.nodes import Nodes
 
 
-@pytest.fixture(scope="session")
-def nodes() -> Iterator[Nodes]:
+@pytest.fixture(scope="package", autouse=True)
+def new_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Ray's defaults and an empty home directory, as for someone who has never run Ray."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("RAY_")]:
+            patch.delenv(name)
+        patch.setenv(
+            "XDG_CONFIG_HOME", os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+        )  # For pip.
+        patch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
+        # docs/ray.md asks for this, so that nodes survive without their head.
+        patch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "3600")
+        yield
+        os.environ.pop("RAY_AUTH_MODE", None)  # Ray's test cluster has set it to the default.
+
+
+@pytest.fixture(scope="package")
+def nodes(new_user: None) -> Iterator[Nodes]:
     pytest.importorskip("ray")
     nodes = Nodes(3)
     try:

@@ -26,9 +26,6 @@ _START_S = 120.0
 MIB = 1 << 20
 NODE = {"num_cpus": 3, "object_store_memory": 80 * MIB, "resources": {"ssd": 2}, "labels": {"zone": "a"}}
 HEAD = {"num_cpus": 0, "include_dashboard": False, "include_log_monitor": False, "object_store_memory": 80 * MIB}
-os.environ["RAY_AUTH_MODE"] = "disabled"  # Ignore any token left by another Ray on this machine.
-# How long nodes survive without their head. jobrunner raises this default when it starts Ray itself.
-os.environ["RAY_gcs_rpc_server_reconnect_timeout_s"] = "3600"  # noqa: SIM112 - Ray's spelling.
 
 
 class Nodes:
@@ -195,6 +192,12 @@ def command(*words: str, status: int = 0, env: dict[str, str] | None = None) -> 
     found = subprocess.run(argv, capture_output=True, text=True, timeout=COMMAND_S, env=environment, check=False)
     assert found.returncode == status, (words, found.returncode, found.stdout, found.stderr)
     return found
+
+
+def create_token() -> None:
+    """Create the token that `ray start` demands, as an operator would, unless an earlier Ray has."""
+    argv = [sys.executable, "-m", "ray.scripts.scripts", "get-auth-token", "--generate"]
+    subprocess.run(argv, capture_output=True, timeout=COMMAND_S, check=True)
 
 
 def ask_ray(address: str, code: str) -> str:

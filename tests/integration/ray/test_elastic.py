@@ -54,26 +54,37 @@ def test_masters_share_nodes_if_others_are_too_small(nodes: Nodes, tmp_path: Pat
         cluster.down()
 
 
-def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Ray started for one job is stopped by pid afterwards, regardless of other Ray instances.
+@pytest.fixture
+def first_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """An environment without a token or a running Ray. Yields its temporary directory."""
+    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Short, because Ray's sockets are created under it.
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    yield temporary
+    shutil.rmtree(temporary, ignore_errors=True)
 
-    Starting it must also work if an earlier Ray left an authentication token, which the new head then requires.
-    """
-    monkeypatch.delenv("RAY_AUTH_MODE")
-    token = tmp_path / "token"
-    token.write_text("0" * 64)
+
+def test_cluster_up_starts_ray_for_a_new_user(tmp_path: Path, first_ray: Path) -> None:
+    cluster = RayCluster(tmp_path, "", masters=1, workers=1, settings={})
+    try:
+        cluster.run("cluster", "up", "--ray", "--masters", "1", "--workers", "1", *cluster.set_words())
+        assert cluster.live_workers()
+        assert (tmp_path / ".ray/auth_token").stat().st_mode & 0o077 == 0
+    finally:
+        cluster.down()
+
+
+def test_job_on_temporary_ray_leaves_only_its_output(tmp_path: Path, first_ray: Path) -> None:
+    """A Ray started for one job is stopped by pid afterwards, regardless of other Ray instances."""
     text = make_text(tmp_path / "in", files=2)
     nodes = tmp_path / "nodes"
     words = ["run", WORDCOUNT, str(text.directory), "--output", str(tmp_path / "out"), "--ray", "--workers", "1"]
     words += ["--set", f"ray.directory={nodes}", "--set", "cluster.start_timeout_ms=120000", "--json"]
-    temporary = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))  # Short, because Ray's sockets are created under it.
-    try:
-        places = {"RAY_ADDRESS": "127.0.0.1:1", "TMPDIR": str(temporary), "RAY_AUTH_TOKEN_PATH": str(token)}
-        found = command(*words, env=places)  # No Ray is running at that address.
-        assert not list(temporary.glob("jobrunner-ray-*"))
-        wait_until(lambda: not _started_with(f"TMPDIR={temporary}"), what="its children to exit")
-    finally:
-        shutil.rmtree(temporary, ignore_errors=True)
+    found = command(*words)
+    assert not list(first_ray.glob("jobrunner-ray-*"))
+    wait_until(lambda: not _started_with(f"TMPDIR={first_ray}"), what="its children to exit")
     assert json.loads(found.stdout)["state"] == "committed"
     assert "warning: 1 nodes for 3 masters" in found.stderr
     assert read_counts(tmp_path / "out") == text.counts

@@ -16,7 +16,7 @@ import pytest
 from jobrunner import open_output
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
-from tests.integration.ray.nodes import COMMAND_S, Nodes, command, gone
+from tests.integration.ray.nodes import COMMAND_S, Nodes, command, create_token, gone
 from tests.support.documentation import ROOT, blocks
 
 DRIVER = Path(__file__).with_name("driver.py")
@@ -143,6 +143,7 @@ class SmallRay:
     def __init__(self, root: Path) -> None:
         install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", sys.executable, "--target"]
         subprocess.run([*install, str(root / "packages"), f"ray[default]=={version('ray')}", "pip"], check=True)
+        create_token()
         port, dashboard, agent = free_ports("127.0.0.1", 3)
         self.address = f"127.0.0.1:{port}"
         self.env = os.environ | {

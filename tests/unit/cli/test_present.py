@@ -117,6 +117,7 @@ def test_cluster_json_matches_contract() -> None:
         "applied_index": 0,
         "level": 1,
         "sync_ms": None,
+        "missing_blobs": 0,
     }
     assert found["workers"][0] == {
         "id": 0,

@@ -28,11 +28,11 @@ from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import Actor, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.placement import assign_bundles, check_section
 from jobrunner.cluster.ray.sizing import Size, fit_workers
-from jobrunner.errors import SpecError
+from jobrunner.errors import SpecError, Unavailable
 from jobrunner.ids import StageName, job_id_from_number
 from jobrunner.protocol.client import Edge, EdgeKind, JobState, JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
-from jobrunner.spec.settings import RaySection, Settings
+from jobrunner.spec.settings import LimitsSection, RaySection, Settings
 from jobrunner.spec.settings_file import dump_toml, read_settings
 
 LIMITS = Limits(least=1, most=4, slots=2, idle_s=60.0)
@@ -134,7 +134,7 @@ def test_error_names_invalid_setting(section: RaySection, word: str) -> None:
 def test_invalid_ray_address_is_rejected(address: str) -> None:
     """Ray's client would retry for minutes."""
     with pytest.raises(SpecError, match="--ray: found"):
-        is_reachable(address)
+        is_reachable(address, Settings())
 
 
 def test_actor_does_not_overwrite_files_changed_by_another_actor(tmp_path: Path) -> None:
@@ -158,7 +158,7 @@ def test_actor_does_not_overwrite_files_changed_by_another_actor(tmp_path: Path)
 @pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"", None])
 def test_non_ray_server_is_detected(says: bytes | None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray's client would block forever on an unrelated server, a closed connection or a hung GCS."""
-    monkeypatch.setattr(head, "_HANDSHAKE_S", 0.05)
+    settings = Settings(limits=LimitsSection(call_timeout_ms=100))
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
 
@@ -174,11 +174,11 @@ def test_non_ray_server_is_detected(says: bytes | None, monkeypatch: pytest.Monk
         thread = threading.Thread(target=serve)
         thread.start()
         try:
-            assert not is_reachable(address)
+            assert not is_reachable(address, settings)
         finally:
             done.set()
             thread.join()
-    assert not is_reachable(address)  # The port is now closed.
+    assert not is_reachable(address, settings)  # The port is now closed.
 
 
 def test_workers_move_off_draining_nodes_and_keep_numbers() -> None:
@@ -272,3 +272,15 @@ def test_workers_fit_free_cpus(free: list[float], workers: int | None, slots: in
 def test_invalid_ray_option_is_refused(options: dict[str, object]) -> None:
     with pytest.raises(SpecError, match=r"^ray: "):
         Job(map=str.split).run(input="in", output="out", **options)  # type: ignore[arg-type]
+
+
+def test_head_that_exits_is_reported_with_its_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    package = tmp_path / "packages/ray/scripts"
+    package.mkdir(parents=True)
+    (package.parent / "__init__.py").touch()
+    (package / "scripts.py").write_text("raise OSError('no space for the object store')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "packages"))
+    monkeypatch.setattr(head, "_create_token", lambda: None)
+    monkeypatch.setattr(head, "connect", lambda *arguments, must: False)
+    with pytest.raises(Unavailable, match="exited with status 1: OSError: no space for the object store"):
+        head._start_head(tmp_path / "cluster", Settings(), 1)

@@ -21,10 +21,13 @@ from jobrunner.protocol.client import MasterInfo
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
 from jobrunner.rpc.connection import Peer
 from jobrunner.rpc.dialing import HttpSession, new_session
-from jobrunner.spec.settings import RaftSection, Settings
+from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
 
 A, B, C, D = (MemberId(letter * 32) for letter in "abcd")
-SETTINGS = Settings(raft=RaftSection(heartbeat_ms=5, election_ms=60, replace_after_ms=1000))
+SETTINGS = Settings(
+    raft=RaftSection(heartbeat_ms=5, election_ms=60, replace_after_ms=1000),
+    limits=LimitsSection(call_timeout_ms=240_000),
+)
 
 
 def member(id: MemberId, master_id: int) -> Member:
@@ -38,6 +41,11 @@ class FakeDriver:
         self.members = Members(1, True, (member(A, 0), member(B, 1), member(C, 2)))
         self.silent: set[MemberId] = set()
         self.behind: set[MemberId] = set()
+        self.copying: set[MemberId] = set()
+
+    async def info_of(self, id: MemberId) -> MasterInfo:
+        is_copying = id in self.copying
+        return MasterInfo(0, id, "", 1, "follower", 1, 1, 1, missing_blobs=int(is_copying), has_backlog=is_copying)
 
     def status(self) -> Any:
         others = [one.id for one in (*self.members.voters, *self.members.learners) if one.id != A]
@@ -78,6 +86,7 @@ def play(scene: Callable[[GroupMembership, FakeDriver], Awaitable[None]]) -> Non
             driver,
             leading=lambda: None,
             addresses=list,
+            info_of=driver.info_of,
             on_fatal=lambda error: None,  # type: ignore[arg-type]
         )
         await scene(changes, driver)
@@ -143,6 +152,20 @@ def test_promotion_of_lagging_learner_is_retryable() -> None:
     play(scene)
 
 
+def test_changes_wait_until_shipped_data_is_copied() -> None:
+    async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
+        await changes.add(AddMaster(3, D, "127.0.0.1:1003"))
+        driver.copying = {C, D}
+        with pytest.raises(Unavailable, match="still copying"):
+            await changes.promote(D)
+        await changes.remove(D)  # A learner's copies were never counted on.
+        with pytest.raises(Unavailable, match="yet to be copied"):
+            await changes.remove(B)
+        await changes.remove(C)
+
+    play(scene)
+
+
 def test_change_without_responsive_majority_is_rejected() -> None:
     """It could never commit, and would block any later change that might repair the group."""
 
@@ -161,7 +184,7 @@ def test_only_unresponsive_voter_is_replaced_and_only_by_caught_up_learner() -> 
     driver.members = with_parts(driver.members, learners=(member(D, 2),))
 
     def found(led_s: float = 9.0) -> Any:
-        return replaceable(driver, after_s=2.0, led_s=led_s)  # type: ignore[arg-type]
+        return replaceable(driver, RaftSection(replace_after_ms=2000), led_s=led_s)  # type: ignore[arg-type]
 
     assert found() is None
     driver.silent = {C}
@@ -225,7 +248,6 @@ def test_address_of_leader_missing_from_log_is_known() -> None:
 
 def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each response takes longer than the leader waits for a master that it knows to be down."""
-    monkeypatch.setattr("jobrunner.master.group.peers.PROBE_S", 60.0)
     monkeypatch.setattr("jobrunner.master.group.peers._KNOWN_DOWN_S", 0.001)
     own = MasterInfo(0, A, "", 10, "leader", 1, 1, 1)
 

@@ -118,6 +118,35 @@ async def test_upload_needs_majority_and_third_master_catches_up(masters: Master
 
 
 @with_masters
+async def test_backlog_lasts_until_copied_and_ignores_later_jobs(masters: Masters) -> None:
+    await masters.servers[2].stop()
+    await masters.upload()
+    settled, new = masters.store(2), masters.stores[2]
+    assert settled.has_backlog(is_log_current=False)
+    assert not settled.has_backlog(is_log_current=True)
+    masters.submit()
+    assert settled.awaited() == {BLOB} and not settled.has_backlog(is_log_current=True)
+    assert new.has_backlog(is_log_current=True)
+    await new.sweep(time.monotonic())
+    await until(lambda: not new.has_backlog(is_log_current=True))
+    assert len(masters.copies()) == 3
+
+
+@with_masters
+async def test_blob_is_awaited_unless_every_other_voter_lacks_it(masters: Masters) -> None:
+    """A job that was restored from a backup has no blobs, and must not keep a new master out for ever."""
+    masters.submit()
+    store = masters.stores[0]
+    await masters.servers[2].stop()
+    await store.sweep(time.monotonic())
+    await until(lambda: not store._copies)
+    assert store.has_backlog(is_log_current=True)
+    masters.voters[2] = replace(masters.voters[2], master_id=0)  # The unreachable voter is the one to be replaced.
+    await store.sweep(time.monotonic() + 100)
+    await until(lambda: not store.has_backlog(is_log_current=True))
+
+
+@with_masters
 async def test_download_skips_damaged_copies(masters: Masters) -> None:
     await masters.upload()
     await until(lambda: len(masters.copies()) == 3)
