@@ -2,6 +2,8 @@
 
 Data moves in chunks, and all hashing and disk I/O runs in threads, so neither memory nor heartbeats depend on a blob's
 size. A file gets its final name only after its hash is verified. A transfer has no deadline, but fails if it stalls.
+
+Masters may be far apart, so they ask each other for compressed chunks: each is an LZ4 block, preceded by its length.
 """
 
 import asyncio
@@ -11,7 +13,8 @@ import hashlib
 import os
 import re
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, BinaryIO
 
 import aiohttp
@@ -33,6 +36,10 @@ STALL_S = 30.0  # Timeout for one chunk.
 
 _CHUNK_BYTES = 1 << 19
 _SYNC_BYTES = 16 << 20  # Syncing a master's log can wait for other files' dirty pages, so keep those few.
+_COMPRESSED = "Jobrunner-Compressed"  # A request header. In the response, it has the size of the blob.
+_LENGTH_BYTES = 4
+
+ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a body, which has this size.
 
 
 class BlobId(msgspec.Struct, frozen=True):
@@ -58,7 +65,7 @@ def _temporary(path: str) -> Iterator[str]:
             os.unlink(temporary)
 
 
-async def receive(content: aiohttp.StreamReader, size: int, blob: Hash, path: str, *, is_durable: bool) -> None:
+async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durable: bool) -> None:
     """Write a body of `size` bytes to `path`. Raises Unavailable if it is cut short, CorruptData or OSError."""
     digest = hashlib.sha256()
 
@@ -74,10 +81,35 @@ async def receive(content: aiohttp.StreamReader, size: int, blob: Hash, path: st
         for offset in range(0, size, _CHUNK_BYTES):
             with _network_errors(f"blob {blob[:12]}"):
                 async with asyncio.timeout(STALL_S):
-                    chunk = await content.readexactly(min(_CHUNK_BYTES, size - offset))
+                    chunk = await read(min(_CHUNK_BYTES, size - offset))
             await asyncio.to_thread(write, chunk, offset + len(chunk))
         if digest.hexdigest() != blob:
             raise CorruptData(f"blob {blob[:12]}: the content does not match its hash")
+
+
+def _compressed_chunk(file: BinaryIO) -> bytes:
+    """Read and compress the next chunk of a file. Return b"" at its end."""
+    import lz4.block  # Few processes need it.
+
+    chunk = file.read(_CHUNK_BYTES)
+    if not chunk:
+        return b""
+    block: bytes = lz4.block.compress(chunk, store_size=False)
+    return len(block).to_bytes(_LENGTH_BYTES) + block
+
+
+async def _read_compressed(content: aiohttp.StreamReader, size: int) -> bytes:
+    import lz4.block
+
+    length = int.from_bytes(await content.readexactly(_LENGTH_BYTES))
+    if length > 2 * _CHUNK_BYTES:
+        raise CorruptData(f"a compressed chunk claims to have {length} bytes")
+    block = await content.readexactly(length)
+    try:
+        chunk: bytes = await asyncio.to_thread(lz4.block.decompress, block, uncompressed_size=size)
+    except lz4.block.LZ4BlockError as error:
+        raise CorruptData(f"a compressed chunk is damaged: {error}") from None
+    return chunk
 
 
 async def send_file(request: "web.Request", path: str) -> "web.StreamResponse":
@@ -90,10 +122,17 @@ async def send_file(request: "web.Request", path: str) -> "web.StreamResponse":
         return web.Response(status=404)
     with file:
         response = web.StreamResponse()
-        response.content_length = os.fstat(file.fileno()).st_size
+        size = os.fstat(file.fileno()).st_size
+        read: Callable[[], bytes]
+        if _COMPRESSED in request.headers:
+            response.headers[_COMPRESSED] = str(size)
+            read = partial(_compressed_chunk, file)
+        else:
+            response.content_length = size
+            read = partial(file.read, _CHUNK_BYTES)
         try:
             await response.prepare(request)
-            while request.method != "HEAD" and (chunk := await asyncio.to_thread(file.read, _CHUNK_BYTES)):
+            while request.method != "HEAD" and (chunk := await asyncio.to_thread(read)):
                 async with asyncio.timeout(STALL_S):
                     await response.write(chunk)
         except (TimeoutError, OSError):  # The client detects the short body.
@@ -107,19 +146,26 @@ async def download(
 ) -> None:
     """Store a blob at `path`, from the first of these masters that has an intact copy.
 
+    A durable copy is a master's, and is transferred compressed.
     Raises Unavailable if a master that might have one is unreachable or busy, else Refused, CorruptData or OSError.
     """
     failure: Exception = Unavailable("no master is connected")
+    headers = {_COMPRESSED: "lz4"} if is_durable else {}
     for number, address in enumerate(addresses):
         try:
             with _network_errors(address):
                 async with asyncio.timeout(STALL_S):
-                    response = await session.client.get(session.url("http", address, blob.route))
+                    response = await session.client.get(session.url("http", address, blob.route), headers=headers)
             async with response:
                 await _check_status(response, address)
-                if (size := response.content_length) is None or size > bytes_max:
+                read: ReadChunk = response.content.readexactly
+                size = response.content_length
+                if _COMPRESSED in response.headers:
+                    read = partial(_read_compressed, response.content)
+                    size = int(response.headers[_COMPRESSED])
+                if size is None or size > bytes_max:
                     raise Refused(f"{address}: blob {blob.hash[:12]} exceeds limits.job_data_bytes_max")
-                return await receive(response.content, size, blob.hash, path, is_durable=is_durable)
+                return await receive(read, size, blob.hash, path, is_durable=is_durable)
         except (Unavailable, Refused, CorruptData) as error:
             failure = failure if number and isinstance(failure, Unavailable) else error
     raise failure

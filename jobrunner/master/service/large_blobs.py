@@ -171,8 +171,9 @@ class LargeBlobs:
 
     async def _upload(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
         size = request.content_length or 0
+        read = request.content.readexactly
         with self._transfer():
-            await self._store(blob, size, lambda path: receive(request.content, size, blob.hash, path, is_durable=True))
+            await self._store(blob, size, lambda path: receive(read, size, blob.hash, path, is_durable=True))
         return web.Response()
 
     async def _copy(self, request: web.Request, blob: BlobId) -> web.StreamResponse:

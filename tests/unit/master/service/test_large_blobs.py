@@ -147,6 +147,17 @@ async def test_blob_is_awaited_unless_every_other_voter_lacks_it(masters: Master
 
 
 @with_masters
+async def test_masters_copy_compressed_chunks(masters: Masters) -> None:
+    data = b"a line of text\n" * 100_000
+    blob = BlobId(JOB, Hash(hashlib.sha256(data).hexdigest()))
+    await masters.client.upload_blob(blob, io.BytesIO(data), len(data))
+    await until(lambda: len(list(masters.home.glob(f"*/*/blobs/{JOB}/{blob.hash}"))) == 3)
+    url = masters.http.url("http", masters.voters[0].address, blob.route)
+    async with masters.http.client.get(url, headers={"Jobrunner-Compressed": "lz4"}) as response:
+        assert len(await response.read()) < len(data) / 10
+
+
+@with_masters
 async def test_download_skips_damaged_copies(masters: Masters) -> None:
     await masters.upload()
     await until(lambda: len(masters.copies()) == 3)
