@@ -45,5 +45,11 @@ spec:
               env:
                 - { name: RAY_gcs_rpc_server_reconnect_timeout_s, value: "3600" }
               resources: { requests: { cpu: "5", memory: 8Gi }, limits: { memory: 16Gi } }
-              volumeMounts: [{ name: data, mountPath: /var/tmp/jobrunner }] # The default of ray.directory.
+              volumeMounts: [{ name: data, mountPath: /var/tmp }] # Holds the default of ray.directory.
+          initContainers: # An emptyDir lacks the sticky bit, without which jobrunner refuses a directory that all can write to.
+            - name: sticky
+              image: registry.example/jobrunner-ray:latest
+              command: [chmod, "1777", /var/tmp]
+              securityContext: { runAsUser: 0 }
+              volumeMounts: [{ name: data, mountPath: /var/tmp }]
           volumes: [{ name: data, emptyDir: {} }]

@@ -51,8 +51,9 @@ spec:
           # A pod that restarts on a new volume joins the running group as a new member and receives the log.
           command: [sh, -c]
           args:
-            - cp -n /secret/cluster.toml /secret/cluster.json /secret/token /data/ &&
-              exec jobrunner master --config /data/cluster.toml --id "${HOSTNAME##*-}" --init
+            - mkdir -p -m 700 /data/cluster &&
+              cp -n /secret/cluster.toml /secret/cluster.json /secret/token /data/cluster/ &&
+              exec jobrunner master --config /data/cluster/cluster.toml --id "${HOSTNAME##*-}" --init
           ports: [{ containerPort: 7100 }, { containerPort: 7180, name: pages }]
           # Live: the disk responds. Ready: the master votes, and has the log and the jobs' data. Loss of quorum causes no restart.
           startupProbe: { httpGet: { path: /livez, port: pages, scheme: HTTPS }, failureThreshold: 60, periodSeconds: 5 }
@@ -86,8 +87,9 @@ spec:
           image: registry.example/jobrunner:latest
           command: [sh, -c]
           args:
-            - cp -n /secret/cluster.toml /secret/cluster.json /secret/token /data/ &&
-              exec jobrunner worker --config /data/cluster.toml --id "${HOSTNAME##*-}" --host "$POD_IP"
+            - mkdir -p -m 700 /data/cluster &&
+              cp -n /secret/cluster.toml /secret/cluster.json /secret/token /data/cluster/ &&
+              exec jobrunner worker --config /data/cluster/cluster.toml --id "${HOSTNAME##*-}" --host "$POD_IP"
           env:
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
           volumeMounts:

@@ -118,7 +118,7 @@ def _python_command(main: Callable[[], None]) -> list[str]:
     pickler.dispatch_table = {socket.socket: pass_socket}
     pickler.dump(main)
     code = f"import sys; sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}; "
-    return [sys.executable, "-c", f"{code}pickle.loads({data.getvalue()!r})()"]
+    return [sys.executable, "-P", "-c", f"{code}pickle.loads({data.getvalue()!r})()"]
 
 
 def _inherit_socket(fd: int) -> socket.socket:

@@ -154,7 +154,11 @@ def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[s
             if version == usual or (not version and name in optional):
                 continue
             found = f"{name} is {version}" if version else f"{name} is not installed"
-            install = f"install jobrunner with Python {usual}" if name == "Python" else f"install {name}=={usual}"
+            install = f"install {name}=={usual}"
+            if name == "Python":
+                install = f"install your clone or wheel of jobrunner with Python {usual}"
+            elif name == "jobrunner":  # The name on PyPI is another project's.
+                install = f"install the clone or wheel of jobrunner {usual}"
             fix = f"{install} there" + (", and restart the worker" if nodes != [CLIENT] else "")
             yield problem("versions", nodes, f"{names(nodes)}: {found}, but {usual} on {names(groups[usual])}", fix)
 

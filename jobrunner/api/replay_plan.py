@@ -42,7 +42,9 @@ def _history(plan: JobPlan, stores: Iterable[Store]) -> History | None:
     if plan.resume is None:
         return None
     history = History(plan.resume.lineage)
-    for store in [*stores, *([checkpoint_store(plan.resume.checkpoint)] if plan.resume.checkpoint else [])]:
+    if plan.resume.checkpoint:
+        stores = [*stores, checkpoint_store(plan.resume.checkpoint, plan.resume.checkpoint_key)]
+    for store in stores:
         with contextlib.suppress(OSError, JobrunnerError):  # Those tasks run instead.
             history.add(store)
     return history if history.runs else None

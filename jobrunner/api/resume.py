@@ -32,6 +32,7 @@ from jobrunner.planner.code_bundle import StepCode, open_code
 from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_of
+from jobrunner.resume.signing import checkpoint_key
 from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.spec.plan_values import EarlierCode, InputFile
 from jobrunner.spec.settings import ResumeSection
@@ -96,14 +97,14 @@ def check_checkpoint(url: str, output: str) -> str:
     return checkpoint
 
 
-def find_history(scope: str, kept: KeptWork, checkpoint: str = "") -> "History | None":
+def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = "") -> "History | None":
     """Return the last lineage of a scope that has a finished task, or None.
 
     An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
     """
     from jobrunner.resume.matching import History
 
-    shared = checkpoint_store(checkpoint) if checkpoint else None
+    shared = checkpoint_store(checkpoint, key) if checkpoint else None
     holders: dict[str, list[Store]] = {}
 
     def read(store: Store, action: Callable[[Store], None]) -> None:
@@ -125,6 +126,11 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "") -> "History |
         for store in holders[lineage]:
             read(store, history.add)
         if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
+            if key:
+                raise SpecError(
+                    f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
+                    "another user's code; set resume.key_file to the key of the first run, or run without --resume"
+                )
             raise CorruptData(f"checkpoint: the records in {shared}/{lineage} are unreadable; run without --resume")
         if history.damaged:
             logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
@@ -165,7 +171,8 @@ class Resumption:
     ) -> None:
         """Look for earlier work unless `kept` is None. Raises the errors of `find_history`."""
         self._settings, self._checkpoint, self._is_resuming = settings, checkpoint, kept is not None
-        self._history = None if kept is None else find_history(scope, kept, checkpoint)
+        self._key = checkpoint_key(checkpoint, scope, settings) if checkpoint else ""
+        self._history = None if kept is None else find_history(scope, kept, checkpoint, self._key)
         self._run, self._ignores_code = new_id(), ignores_code
         self._lineage = self._history.lineage if self._history else scope + self._run
         self._slots = self._history.latest.slots if self._history else 0
@@ -198,6 +205,7 @@ class Resumption:
         """Add the fingerprints and the reusable tasks to a plan, and report them. Raises SpecError."""
         if self._code is not None:
             resume = ResumePlan(self._lineage, self._run, self._settings.bytes_max, self._checkpoint, self._slots)
+            resume = replace(resume, checkpoint_key=self._key)
             plan = self._code.added_to(replace(plan, resume=resume), self._history)
         if self._history is not None and self._code is not None:
             if not self._code.fingerprinter.may_be_seeded():
@@ -217,7 +225,7 @@ class Resumption:
         return plan
 
     def _begin_checkpoint(self, plan: JobPlan) -> None:
-        store = checkpoint_store(self._checkpoint)
+        store = checkpoint_store(self._checkpoint, self._key)
         try:
             store.create(self._lineage)
             store.write(f"{self._lineage}/{self._run}.run{JOURNAL}", [encode_records(run_of(plan))])

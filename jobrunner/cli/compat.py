@@ -86,7 +86,7 @@ def mrjob(
 ) -> None:
     """Run an mrjob script and wait for it to finish.
 
-    All steps form one job. Without --output, the result is printed. Needs: pip install 'jobrunner[mrjob]'
+    All steps form one job. Without --output, the result is printed. Needs the library mrjob, version 0.7.4.
 
     \b
     Examples:

@@ -85,7 +85,7 @@ def _from_module(name: str) -> ModuleType:
     if not all(part.isidentifier() for part in name.split(".")):
         raise SpecError(f"TARGET: found {name!r}, allowed: {_ALLOWED}")
     here = str(Path.cwd())
-    if here not in sys.path:
+    if here not in sys.path and not sys.flags.safe_path:  # Like `python -m`.
         sys.path.insert(0, here)
     try:
         with redirect_stdout(sys.stderr):

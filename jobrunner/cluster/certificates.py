@@ -12,6 +12,7 @@ from pathlib import Path
 
 from jobrunner.cluster.directory import write_private
 from jobrunner.errors import SpecError
+from jobrunner.extras import install_command
 from jobrunner.rpc.tls import Certificates
 
 DAYS = 3650
@@ -25,7 +26,7 @@ def make_certificates(directory: Path) -> Certificates:
         from cryptography.hazmat.primitives import hashes, serialization
         from cryptography.hazmat.primitives.asymmetric import ec
     except ImportError:
-        raise SpecError("certificates need the library cryptography: pip install 'jobrunner[tls]'") from None
+        raise SpecError(f"certificates need the library cryptography: {install_command('tls')}") from None
     paths = {name: directory / name for name in ("ca.pem", "ca.key", "cert.pem", "key.pem")}
     for path in paths.values():
         if path.exists():

@@ -296,7 +296,7 @@ def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping
 
 def _restart_worker(config: Path, number: int, options: Mapping[str, str | int | None]) -> None:
     """Replace this process with a new worker."""
-    argv = [sys.executable, "-m", "jobrunner", "worker", "--config", str(config)]
+    argv = [sys.executable, "-P", "-m", "jobrunner", "worker", "--config", str(config)]
     for name, value in {"id": number, **options}.items():
         argv += [f"--{name}", str(value)] if value is not None else []
     os.execv(sys.executable, argv)

@@ -11,6 +11,7 @@ import random
 import secrets
 import shutil
 import socket
+import stat
 import sys
 import time
 import uuid
@@ -30,6 +31,7 @@ from jobrunner.files import write_atomically
 from jobrunner.host import default_slots, is_loopback, ui_address
 from jobrunner.ids import MemberId
 from jobrunner.master.config import check_new_group, check_same_rules
+from jobrunner.ownership import other_writers
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
@@ -38,6 +40,7 @@ from jobrunner.system import process_alive, process_started
 
 CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml"
 SEEDS_FILE = "seeds"
+DEFAULT_NAME = ".jobrunner"
 # Below the ephemeral port range, so a restarted daemon finds its port still free.
 _PORTS = range(20_000, 32_000)
 _RESERVE_S = 0.2
@@ -131,8 +134,9 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, path: Path) -> "ClusterDir":
-        """Read a cluster directory. Raises SpecError if there is no cluster in `path`."""
+        """Read a cluster directory. Raises SpecError if there is no cluster in `path`, or it is not safe to use."""
         try:
+            check_writers(path, is_new=False)
             file = msgspec.json.decode((path / CLUSTER_FILE).read_bytes(), type=ClusterFile)
             token = (path / TOKEN_FILE).read_text().strip()
             seeds = (path / SEEDS_FILE).read_text().split() if (path / SEEDS_FILE).exists() else []
@@ -308,6 +312,7 @@ def create_cluster_dir(
         own.append(certificates.name)
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        check_writers(path, is_new=True)
         foreign = [entry.name for entry in path.iterdir() if entry.name not in own]
     except OSError as error:
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
@@ -389,7 +394,7 @@ def make_directory(directory: ClusterDir, daemon: Daemon) -> None:
 
 def _argv(role: str, path: Path, number: int) -> list[str]:
     config = str(path.absolute() / SETTINGS_FILE)
-    return [sys.executable, "-m", "jobrunner", role, "--config", config, "--id", str(number)]
+    return [sys.executable, "-P", "-m", "jobrunner", role, "--config", config, "--id", str(number)]
 
 
 def check_hosts(hosts: Iterable[str], settings: Settings) -> None:
@@ -400,6 +405,17 @@ def check_hosts(hosts: Iterable[str], settings: Settings) -> None:
                 f"{host} is not loopback, which needs TLS: set cluster.tls_ca, cluster.tls_cert and cluster.tls_key "
                 "(`jobrunner cluster certificates DIR` creates them)"
             )
+
+
+def check_writers(path: Path, *, is_new: bool) -> None:
+    """Raise SpecError if a stranger could choose the token, settings and code in a cluster directory.
+
+    A user who names an existing directory trusts its owner and its group, such as the account of a service. Nobody has
+    named the default directory, which may lie in a shared one.
+    """
+    reason = other_writers(path)
+    if reason and (is_new or path.name == DEFAULT_NAME or path.stat().st_mode & stat.S_IWOTH):
+        raise SpecError(f"cannot use {path} as a cluster directory: {reason}; make it private, or choose another")
 
 
 def write_private(path: Path, data: bytes) -> None:
@@ -450,6 +466,7 @@ def locked(path: Path, *, wait_s: float = 0.0) -> Iterator[None]:
     deadline = time.monotonic() + wait_s
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        check_writers(path, is_new=not (path / CLUSTER_FILE).exists())
         lock = open(path / "lock", "w")  # noqa: SIM115  closed below
     except OSError as error:
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror}") from None

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, directories_of, is_part_name
+from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, directories_of, is_inside, is_part_name
 from jobrunner.commit.listing import expand
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CommitRefused, CorruptData
@@ -151,7 +151,7 @@ def make_record(
         limit=limit,
         earlier_code=list(earlier_code),
     )
-    _check_files(record.winners, where=f"the winners of {job}")
+    check_files(record.winners, where=f"the winners of {job}")
     return record
 
 
@@ -176,7 +176,7 @@ def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False)
 def with_all_files(record: CommitRecord, read_listing: Callable[[Winner], bytes]) -> CommitRecord:
     """Replace the summaries in a record by the files that they stand for. Raises as `listing.expand` does."""
     winners = expand(record.winners, read_listing)
-    _check_files(winners, where=f"the winners of {record.job}")
+    check_files(winners, where=f"the winners of {record.job}")
     return msgspec.structs.replace(record, winners=winners)
 
 
@@ -222,7 +222,7 @@ def decode_record(data: bytes, *, where: str) -> CommitRecord:
         parse_job_id(record.job)
     except (msgspec.MsgspecError, ValueError) as error:
         raise CorruptData(f"{where} is damaged: {error}", url=where) from error
-    _check_files(record.winners, where=where)
+    check_files(record.winners, where=where)
     return record
 
 
@@ -280,7 +280,18 @@ def decode_manifest(data: bytes, *, where: str) -> Manifest:
         parse_job_id(manifest.job)
     except (msgspec.MsgspecError, ValueError) as error:
         raise CorruptData(f"{where} is not a jobrunner manifest: {error}", url=where) from error
+    check_paths(manifest, where=where)
     return manifest
+
+
+def check_paths(manifest: Manifest, *, where: str) -> None:
+    """Raise CorruptData if a manifest names a file outside its output. Another user may have written it."""
+    for part in manifest.files:
+        if not is_part_name(part.name):
+            raise CorruptData(f"{where}: {part.name!r} is not a valid part name", url=where)
+    for path in (*manifest.outputs, *(part.path for part in manifest.files if part.path)):
+        if not is_inside(path):
+            raise CorruptData(f"{where}: {path!r} is not a path inside the output", url=where)
 
 
 def listed_names(data: bytes) -> set[str]:
@@ -320,7 +331,7 @@ def _part(winner: Winner, file: OutputFile, path: str) -> Part:
     )
 
 
-def _check_files(winners: Sequence[Winner], *, where: str) -> None:
+def check_files(winners: Sequence[Winner], *, where: str) -> None:
     """Raise CorruptData if a partition has two winners, or a part name is duplicated or invalid."""
     names: set[str] = set()
     partitions: set[int] = set()
@@ -329,7 +340,8 @@ def _check_files(winners: Sequence[Winner], *, where: str) -> None:
             raise CorruptData(f"{where}: partition {winner.partition} has two winners", url=where)
         partitions.add(winner.partition)
         for file in winner.files:
-            if not file.count and (not is_part_name(file.file) or file.file in names):
+            is_valid = is_inside(file.file) if file.count else is_part_name(file.file) and file.file not in names
+            if not is_valid:
                 raise CorruptData(f"{where}: {file.file!r} is an invalid or duplicate part name", url=where)
             names.add(file.file)
 

@@ -17,7 +17,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from jobrunner.checksum import crc32
-from jobrunner.commit.directory.paths import SUCCESS, is_part_name
+from jobrunner.commit.directory.paths import SUCCESS, directories_of
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CorruptData, SpecError
@@ -227,10 +227,21 @@ def open_output(
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
     manifest = decode_manifest(data, where=shown_url(success))
     _check_kept_files(output, manifest)
+    if is_local(output):
+        _check_links(output, manifest)
     names = manifest.outputs
     if name not in names:
         raise SpecError(f"name: found {name!r}, allowed: {', '.join(names)} (the outputs at {shown_url(output)})")
     return Output(output, manifest, name, None if format is None else output_format(format))
+
+
+def _check_links(output: str, manifest: Manifest) -> None:
+    """Raise CorruptData if a symbolic link leads from a local output's parts to a file outside it."""
+    paths = {part.path or part.name for part in manifest.files}
+    for path in paths | directories_of(paths):
+        full = f"{output}/{path}"
+        if os.path.islink(full) and not os.path.realpath(full).startswith(f"{output}/"):
+            raise CorruptData(f"{full} is a link to a file outside the output: replace it with a copy", url=full)
 
 
 def _check_kept_files(output: str, manifest: Manifest) -> None:
@@ -408,9 +419,6 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
 
 
 def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]:
-    if not is_part_name(part.name) or ".." in part.path.split("/") or part.path.startswith("/"):
-        yield f"{part.name!r} is not a valid part name"
-        return
     full = f"{path}/{part.path or part.name}"
     try:
         if is_local(full) and not stat.S_ISREG(os.lstat(full).st_mode):

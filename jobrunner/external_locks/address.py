@@ -9,6 +9,7 @@ from importlib.util import find_spec
 import msgspec
 
 from jobrunner.errors import SpecError
+from jobrunner.extras import install_command
 
 _PORTS = {"zookeeper": 2181, "etcd": 2379, "consul": 8500}
 _LIBRARIES = {"zookeeper": "kazoo", "etcd": "etcd3gw", "consul": "consul"}
@@ -90,5 +91,5 @@ def check_external_lock(url: str, output: str) -> None:
     if find_spec(_LIBRARIES[address.kind]) is None:
         raise SpecError(
             f"output.external_lock: {address.kind}:// needs a library that is not installed where the masters run: "
-            f"pip install 'jobrunner[{address.kind}]'"
+            f"{install_command(address.kind)}"
         )

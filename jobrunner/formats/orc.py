@@ -19,7 +19,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.extras import Extra
+from jobrunner.extras import Extra, install_command
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.columnar import ColumnarReader, ColumnFormat, stored_numbers, with_numbers
 from jobrunner.formats.encoding import require_magic
@@ -78,7 +78,7 @@ class OrcReader(ColumnarReader):
         from pyarrow.orc import ORCFile
 
         if not hasattr(ORCFile, "iter_batches"):
-            raise SpecError(f"the format Orc needs a newer pyarrow than {pa.__version__}: pip install 'jobrunner[orc]'")
+            raise SpecError(f"the format Orc needs a newer pyarrow than {pa.__version__}: {install_command('orc')}")
         try:
             footer = OrcFooter(self._stream, self.file.bytes)
         except NotImplementedError as error:

@@ -262,6 +262,8 @@ def stored_format(entry: FormatEntry | None, part_name: str) -> OutputFormat:
         name = next((name for extension, name in _BY_EXTENSION.items() if extension in part_name), "text")
         entry = FormatEntry("", name, '{"length": 1}' if name == "records" else "{}")
     options = msgspec.json.decode(entry.options)
+    if entry.type in TABLES:  # Its options would name a catalog.
+        raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))
     found = None if entry.type.startswith(_UNNAMED) else _class_named(entry.type)

@@ -179,6 +179,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Of those tasks, by id.
     # By stage: the `FinishedTask.opened` of its ancestors. A change can reorder their rows, which digests ignore.
     opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
+    checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
 
     def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
         """Return the location of the record that an attempt may reuse."""

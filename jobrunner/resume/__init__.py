@@ -11,8 +11,9 @@ A run and the runs that resume it form a lineage, which is one directory in each
         RUN.TOKEN.jsonl                in a checkpoint, each record is an object of its own
         RUN.TOKEN.N                    the files of an attempt; locally, hard links where possible
 
-`records` defines the journals, `stores` reads and writes them, `matching` decides what a run may reuse, and
-`retention` deletes work. Attempts use `runtime/finished_work.py`, and submitters `api/resume.py`.
+`records` defines the journals, `stores` reads and writes them, `signing` has the key of a checkpoint, `matching`
+decides what a run may reuse, and `retention` deletes work.
+Attempts use `runtime/finished_work.py`, and submitters `api/resume.py`.
 
 This package runs no user code and never decodes rows.
 """

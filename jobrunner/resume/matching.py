@@ -37,9 +37,10 @@ from jobrunner.resume.records import (
     digest,
     journal_lines,
 )
-from jobrunner.resume.stores import RemoteStore, Store
+from jobrunner.resume.stores import WORKER, Store
 from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile
 from jobrunner.storage.filesystem import is_file_server
+from jobrunner.storage.urls import is_local
 
 _READS_MAX = 16  # Concurrent requests to a remote store.
 _NAMED_MAX = 3
@@ -73,9 +74,10 @@ class History(msgspec.Struct):
 
     def add(self, store: Store) -> None:
         """Read the lineage's journals in a store. Raises OSError."""
+        store.check_origin(self.lineage)
         names = set(store.names(self.lineage))
         journals = sorted(name for name in names if name.endswith(JOURNAL))
-        is_parallel = isinstance(store, RemoteStore) and not is_file_server(store.url)
+        is_parallel = not (is_local(store.url) or store.url.startswith(WORKER) or is_file_server(store.url))
         with ThreadPoolExecutor(_READS_MAX if is_parallel else 1) as pool:
             contents = pool.map(lambda name: store.read(f"{self.lineage}/{name}"), journals)
             for journal, content in zip(journals, contents, strict=True):

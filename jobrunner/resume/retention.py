@@ -4,6 +4,7 @@ A file with a second hard link belongs to a running job and takes no extra space
 """
 
 import contextlib
+import errno
 import os
 import shutil
 import time
@@ -12,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.files import remove_tree
+from jobrunner.ownership import other_writers
 from jobrunner.resume.records import JOURNAL
 from jobrunner.resume.stores import DirectoryStore
 from jobrunner.spec.settings import ResumeSection
@@ -51,6 +53,8 @@ def create_cache() -> str:
     path = cache_store().url
     os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
     os.makedirs(path, mode=0o700, exist_ok=True)
+    if reason := other_writers(os.path.dirname(path)) or other_writers(path):
+        raise PermissionError(errno.EPERM, reason, path)
     return path
 
 

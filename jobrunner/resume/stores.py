@@ -6,6 +6,7 @@ FileNotFoundError for a missing file. Listing a missing directory returns nothin
 
 import contextlib
 import errno
+import hmac
 import os
 import re
 import secrets
@@ -16,7 +17,9 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.errors import CorruptData
 from jobrunner.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
+from jobrunner.ownership import other_writers
 from jobrunner.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.rpc.tls import Certificates, client_context
 from jobrunner.storage.filesystem import open_filesystem, stat_info
@@ -31,6 +34,8 @@ FILE = re.compile(r"[0-9a-f]{20}(\.[0-9a-z]+){2}")
 _CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an underscore.
 _BUCKETS = ("s3", "gs", "abfs")  # These have no directories, and `makedirs` would create a bucket.
 _WORKER_TIMEOUT_S = 10.0
+_SIGNATURE_BYTES = 65  # A line break and 64 hexadecimal digits.
+_UNSIGNED_JOURNAL = b"unsigned"  # Read in place of a journal with a wrong signature. It counts as one damaged record.
 
 
 def new_id() -> str:
@@ -89,6 +94,9 @@ class Store:
         """Return the Unix time of the last write to a lineage, or -1 if the store does not know it."""
         raise NotImplementedError
 
+    def check_origin(self, lineage: str) -> None:
+        """Raise PermissionError if another user may have written a lineage's files, which contain pickles."""
+
     def expired(self, scope: str, expiry_ms: int) -> list[str]:
         """Return the lineages of a scope that have not been written to for this long."""
         limit_ms = time.time() * 1000 - expiry_ms
@@ -137,7 +145,7 @@ class DirectoryStore(Store):
         path = os.path.join(self.url, name)
         with name_in_errors(path):
             try:
-                with open(path + TEMPORARY, "wb") as file:
+                with open(path + TEMPORARY, "wb", opener=_open_for_own_writing) as file:
                     file.writelines(chunks)
                     file.flush()
                     os.fsync(file.fileno())
@@ -150,8 +158,22 @@ class DirectoryStore(Store):
     def create(self, lineage: str) -> None:
         os.makedirs(os.path.join(self.url, lineage), exist_ok=True)
 
+    def check_origin(self, lineage: str) -> None:
+        directory = os.path.join(self.url, lineage)
+        paths = [self.url, directory]
+        if os.path.isdir(directory) and os.stat(directory).st_mode & 0o011:  # Otherwise others cannot reach the files.
+            paths += [os.path.join(directory, name) for name in self.names(lineage)]
+        for path in paths:
+            if reason := other_writers(path):
+                raise PermissionError(errno.EPERM, f"{reason}, so it may contain their code", path)
+
     def written_ms(self, lineage: str) -> int:
         return os.stat(os.path.join(self.url, lineage)).st_mtime_ns // 1_000_000
+
+
+def _open_for_own_writing(path: str, flags: int) -> int:
+    """Create a file that only this user can change, whatever a worker's umask is."""
+    return os.open(path, flags, 0o644)
 
 
 def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
@@ -263,13 +285,76 @@ class WorkerStore(Store):
             connection.close()
 
 
-def open_store(url: str, token: str = "", certificates: Certificates | None = None) -> Store:
-    """Return the store with this `url`, without any I/O. The cluster's token and certificates are for workers."""
+class SignedStore(Store):
+    """A checkpoint whose files end with a signature of their name and content (see signing.py)."""
+
+    def __init__(self, store: Store, key: str) -> None:
+        self.url = store.url
+        self._store = store
+        self._key = bytes.fromhex(key)
+
+    def names(self, directory: str = "") -> list[str]:
+        return self._store.names(directory)
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        """A data file with a wrong signature raises CorruptData after its last chunk, so use none before then."""
+        if not name.endswith(JOURNAL):
+            assert start == 0 and length is None, "only journals are read in ranges"
+            return self._verified(name)
+        try:
+            journal = b"".join(self._verified(name))
+        except CorruptData:
+            journal = _UNSIGNED_JOURNAL
+        return iter([journal[start:][:length]])
+
+    def delete(self, lineage: str) -> None:
+        self._store.delete(lineage)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        self._store.write(name, self._signed(name, chunks))
+
+    def create(self, lineage: str) -> None:
+        self._store.create(lineage)
+
+    def written_ms(self, lineage: str) -> int:
+        return self._store.written_ms(lineage)
+
+    def _signature(self, name: str) -> hmac.HMAC:
+        return hmac.new(self._key, f"{name}\0".encode(errors="surrogateescape"), "sha256")
+
+    def _signed(self, name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        signature = self._signature(name)
+        for chunk in chunks:
+            signature.update(chunk)
+            yield chunk
+        yield f"\n{signature.hexdigest()}".encode()
+
+    def _verified(self, name: str) -> Iterator[bytes]:
+        signature = self._signature(name)
+        tail = b""
+        for chunk in self._store.chunks(name):
+            data = tail + chunk
+            tail = data[-_SIGNATURE_BYTES:]
+            content = data[:-_SIGNATURE_BYTES]
+            signature.update(content)
+            yield content
+        if not hmac.compare_digest(tail, f"\n{signature.hexdigest()}".encode()):
+            raise CorruptData(f"{self}/{name} has a wrong signature")
+
+
+def open_store(url: str, token: str = "", certificates: Certificates | None = None, *, key: str = "") -> Store:
+    """Return the store with this `url`, without any I/O.
+
+    The cluster's token and certificates are for workers, and `key` is for a checkpoint.
+    """
     if url.startswith(WORKER):
         return WorkerStore(url.removeprefix(WORKER), token, certificates)
-    return DirectoryStore(local_path(url)) if is_local(url) else RemoteStore(url)
+    store = DirectoryStore(local_path(url)) if is_local(url) else RemoteStore(url)
+    if key and url.endswith(f"/{_CHECKPOINT_ROOT}"):
+        return SignedStore(store, key)
+    return store
 
 
-def checkpoint_store(checkpoint: str) -> Store:
-    """Return the store under the canonical URL of a checkpoint."""
-    return open_store(f"{checkpoint}/{_CHECKPOINT_ROOT}")
+def checkpoint_store(checkpoint: str, key: str = "") -> Store:
+    """Return the store under the canonical URL of a checkpoint. Listing and deleting need no key."""
+    return open_store(f"{checkpoint}/{_CHECKPOINT_ROOT}", key=key)

@@ -33,7 +33,7 @@ from jobrunner.protocol.values import WARNING_PREFIX, OutputFile, TaskKind
 from jobrunner.protocol.worker import MapDone, MapOutputs, OutputDone, Start
 from jobrunner.resume import records, retention
 from jobrunner.resume.records import Environment, FinishedTask, digest, encode_records
-from jobrunner.resume.stores import WORKER, DirectoryStore, Store, checkpoint_store, file_chunks, open_store
+from jobrunner.resume.stores import WORKER, Store, checkpoint_store, file_chunks, open_store
 from jobrunner.runtime import ipc, opened_files
 from jobrunner.runtime.inputs import TaskStorage
 from jobrunner.runtime.random_numbers import drawn_generators
@@ -98,7 +98,7 @@ class _Attempt(TaskStorage):
         assert resume is not None
         self._run, self._start, self._plan, self._resume, self._progress = run, run.start, plan, resume, progress
         self._local = run.finished if resume.bytes_max else ()
-        self._checkpoint = checkpoint_store(resume.checkpoint) if resume.checkpoint else None
+        self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key) if resume.checkpoint else None
         self._environment = environment_of(resume.variables)
         self._writers: list[tuple[str, OutputWriter]] = []  # Of its output files, each with the name of its output.
         self._files: dict[str, str | _Copy] = {}  # The local path or the copy of each output file, by name.
@@ -153,7 +153,7 @@ class _Attempt(TaskStorage):
             yield lambda: self._earlier_run(*location)
 
     def _open(self, url: str) -> Store:
-        return open_store(url, self._run.cluster_token, self._run.certificates)
+        return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
 
     def _earlier_attempt(self, store: Store) -> tuple[Store, FinishedTask]:
         assert self._start.earlier is not None
@@ -188,6 +188,8 @@ class _Attempt(TaskStorage):
             yield
         except FileNotFoundError:
             raise _NotReusable("their output was deleted") from None
+        except CorruptData:
+            raise _NotReusable("their output is damaged") from None
         except OSError as error:
             if self._is_checkpoint(store):
                 raise StorageFailed(f"cannot read the checkpoint: {error}") from None
@@ -372,7 +374,7 @@ class _Attempt(TaskStorage):
             name = f"{lineage}/{record.run}.{record.report.token}{records.JOURNAL}"
             store.write(name, [encode_records(self._environment, record)])
         except OSError as error:
-            is_unshared = isinstance(store, DirectoryStore) and isinstance(error, FileNotFoundError)
+            is_unshared = is_local(store.url) and isinstance(error, FileNotFoundError)
             hint = "; it must be storage that the submitter and all workers share" if is_unshared else ""
             raise StorageFailed(f"cannot write to the checkpoint: {error}{hint}") from None
 

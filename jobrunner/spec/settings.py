@@ -328,6 +328,13 @@ class ResumeSection(Section, frozen=True):
     expiry_ms: Annotated[
         int, about("how long work is kept after its last task, also in a checkpoint", unit="ms", ge=1)
     ] = 604_800_000
+    key_file: Annotated[
+        str,
+        about(
+            "the submitter's secret that signs a remote checkpoint, or one that others can write to; created if it is "
+            "missing; empty: ~/.config/jobrunner/checkpoint.key"
+        ),
+    ] = ""
 
 
 class StorageSection(Section, frozen=True):
@@ -446,9 +453,13 @@ class LocksSection(Section, frozen=True):
 
 class RaySection(Section, frozen=True):
     namespace: Annotated[str, about("Ray namespace of the daemons' actors")] = "jobrunner"
-    directory: Annotated[str, about("data directory of the daemons on each node; {node} is the Ray node id")] = (
-        "/var/tmp/jobrunner"
-    )
+    directory: Annotated[
+        str,
+        about(
+            "data directory of the daemons on each node, which other users must not be able to change; {node} is the "
+            "Ray node id, and {uid} the user's id"
+        ),
+    ] = "/var/tmp/jobrunner-{uid}"
     master_milli_cpus: Annotated[int, about("CPU reserved for a master", unit="1/1000", ge=0)] = 100
     master_memory_bytes: Annotated[int, about("memory reserved for a master; 0: none", unit="bytes", ge=0)] = 0
     worker_memory_bytes: Annotated[int, about("memory reserved for a worker; 0: none", unit="bytes", ge=0)] = 0

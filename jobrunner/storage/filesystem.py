@@ -18,6 +18,7 @@ from datetime import datetime
 from typing import Any, BinaryIO, cast
 
 from jobrunner.errors import SpecError
+from jobrunner.extras import install_command
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
@@ -257,7 +258,7 @@ def _how_to_install(scheme: str, error: ImportError) -> str:
     extra = _EXTRAS.get(scheme)
     if extra is None:
         return f"needs a library that is not installed: {error}"
-    return f"needs a library that is not installed: pip install 'jobrunner[{extra}]'"
+    return f"needs a library that is not installed: {install_command(extra)}"
 
 
 def _mtime_ns(moment: object) -> int:

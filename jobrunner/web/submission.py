@@ -152,7 +152,7 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         token, settings = Path(directory, "token"), Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
         settings.write_text(dump_toml(config.settings))
-        command = [sys.executable, "-m", "jobrunner", "submit", *arguments]
+        command = [sys.executable, "-P", "-m", "jobrunner", "submit", *arguments]
         command += [f"--cluster={','.join(masters)}", f"--token-file={token}", f"--config={settings}"]
         if is_local(body.output) and not all(is_loopback(split_address(address)[0]) for address in masters):
             command.append("--require-shared-output")

@@ -12,6 +12,7 @@ import msgspec
 
 from jobrunner.api.definition import JobDefinition
 from jobrunner.errors import SpecError
+from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
 from jobrunner.planner.code_bundle import Requirements, SideFile
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
 
@@ -162,5 +163,8 @@ def _resolved(lines: Sequence[str], home: Path, packages: dict[str, SideFile], d
                 f"requirements: found {line!r}, allowed: package names, URLs and built packages (pip wheel); "
                 "modules that the job imports from source directories are shipped automatically"
             )
+        elif is_jobrunner(line):  # Workers already have it.
+            if "[" in line:
+                raise SpecError(f"requirements: found {line!r}, allowed: the libraries of those extras; {NOT_ON_PYPI}")
         elif line:
             yield line

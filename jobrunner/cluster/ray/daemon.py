@@ -46,8 +46,10 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
+from jobrunner.files import make_directories
 from jobrunner.hash_seed import environment_with_hash_seed
 from jobrunner.host import is_loopback
+from jobrunner.ownership import other_writers_along
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
@@ -77,8 +79,8 @@ def files_to_send(cluster: ClusterDir) -> dict[str, bytes]:
 
 
 def read_files(home: Path) -> dict[str, bytes]:
-    """Return a node's cluster files, or an empty dict if any are missing."""
-    if not all((home / name).exists() for name in FILES):
+    """Return a node's cluster files, or an empty dict if any are missing or another user may have written them."""
+    if not all((home / name).exists() for name in FILES) or other_writers_along(home):
         return {}
     present = [*FILES, *(name for name in _CERTIFICATES.values() if (home / name).exists())]
     return {name: (home / name).read_bytes() for name in present}
@@ -93,12 +95,29 @@ def is_bootstrapped(files: dict[str, bytes]) -> bool:
     return bool(files) and all(daemon.founded or daemon.joins for daemon in cluster_file(files).masters)
 
 
+def check_home(home: Path) -> None:
+    """Raise SpecError if another user could exchange a node's directory, with its token, settings and code."""
+    if reason := other_writers_along(home):
+        raise SpecError(f"ray.directory: {reason}; allowed: a directory that only you and root can change")
+
+
+def make_home(home: Path) -> None:
+    """Create a node's directory and those above it, for this user alone. Raises SpecError."""
+    try:
+        check_home(home)
+        make_directories(home, levels=len(home.parts))
+        check_home(home)  # Another user may have been faster.
+    except OSError as error:
+        raise SpecError(f"ray.directory: cannot create {home}: {error.strerror}") from None
+
+
 def write_files(home: Path, files: dict[str, bytes], *, overwrite: bool = False) -> None:
     """Write the files to a node's directory. A founded cluster's files are replaced only with `overwrite`.
 
     A node's actors share the directory, so another actor may have modified the files. Certificate paths in the settings
-    are rewritten for this node. cluster.json is written last because it marks a cluster directory.
+    are rewritten for this node. cluster.json is written last because it marks a cluster directory. Raises SpecError.
     """
+    make_home(home)
     with locked(home, wait_s=LOCK_S):
         if not overwrite and is_bootstrapped(read_files(home)):
             return
@@ -154,7 +173,7 @@ class DaemonStatus(msgspec.Struct, frozen=True):
 
 def home_of(root: str, node: str, cluster_id: str) -> Path:
     """Return the cluster's directory on a node. Raises ValueError, KeyError or IndexError for an invalid `root`."""
-    return Path(root.format(node=node)) / cluster_id
+    return Path(root.format(node=node, uid=os.geteuid())) / cluster_id
 
 
 def connect_timeout_s(cluster: ClusterDir) -> float:
@@ -232,12 +251,14 @@ class DaemonActor:
         """Write a new cluster's files and create the master's directory. Does nothing after `start`."""
         with self._making_directory:
             if not self._wanted.is_set():
+                make_home(self._home)
                 shutil.rmtree(self._own, ignore_errors=True)  # An earlier `cluster up` may have failed midway.
                 write_files(self._home, files, overwrite=True)
                 ClusterDir.read(self._home).init_master(self._spec.number)
 
     def start(self, files: dict[str, bytes]) -> None:
         """Keep the daemon running. If its directory is not on this node, start it with a new identity."""
+        make_home(self._home)
         if not self._has_directory() and not self._accept_first_master(files):
             self._start_new(files)
         self._wanted.set()
@@ -435,8 +456,8 @@ class DaemonActor:
 
     def _spawn(self) -> "subprocess.Popen[bytes]":
         file = cluster_file(read_files(self._home))
-        argv = [sys.executable, "-m", "jobrunner", self._spec.role, "--config", str(self._home / SETTINGS_FILE),
-                "--id", str(self._spec.number)]  # fmt: skip
+        argv = [sys.executable, "-P", "-m", "jobrunner", self._spec.role, "--config",
+                str(self._home / SETTINGS_FILE), "--id", str(self._spec.number)]  # fmt: skip
         if self._spec.role == "worker":
             masters = [daemon.bound[0] for daemon in file.masters]
             argv += ["--host", "127.0.0.1" if all(map(is_loopback, masters)) else self._host]

@@ -11,13 +11,15 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import chdir, contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import Any
 
 from jobrunner.cluster.directory import free_ports
 from jobrunner.errors import SpecError, Unavailable
+from jobrunner.extras import install_command
 from jobrunner.host import is_loopback
+from jobrunner.ownership import other_writers
 from jobrunner.spec.settings import Settings
 from jobrunner.system import process_alive, process_started
 
@@ -34,7 +36,7 @@ def import_ray() -> Any:
     try:
         import ray
     except ImportError:
-        raise SpecError("--ray: Ray is not installed: pip install 'jobrunner[ray]'") from None
+        raise SpecError(f"--ray: Ray is not installed: {install_command('ray')}") from None
     return ray
 
 
@@ -62,8 +64,10 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
 def _init(address: str, settings: Settings, **more: Any) -> None:
     """Call ray.init(), but keep this process's SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
+    # Ray puts the working directory on the module search path of every actor.
+    safe_directory = chdir("/") if other_writers(os.curdir) else nullcontext()
     try:
-        with redirect_stdout(sys.stderr):
+        with redirect_stdout(sys.stderr), safe_directory:
             import_ray().init(
                 address, namespace=settings.ray.namespace, logging_level=logging.ERROR, log_to_driver=False, **more
             )
@@ -143,12 +147,12 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     _create_token()
     port = free_ports("127.0.0.1", 1)[0]
     log = directory / "ray.log"
-    argv = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
+    argv = [sys.executable, "-P", "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
             f"--num-cpus={cpus}", "--include-dashboard=false",
             "--disable-usage-stats", "--node-ip-address=127.0.0.1"]  # fmt: skip
     with log.open("ab") as out:
         process = subprocess.Popen(
-            argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True,
+            argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True, cwd=directory,
             env={**os.environ, "RAY_gcs_rpc_server_reconnect_timeout_s": str(settings.ray.reconnect_timeout_s)},
         )  # fmt: skip
     address = f"127.0.0.1:{port}"
@@ -222,13 +226,15 @@ def _create_token() -> None:
 
 
 def _address_here() -> str:
-    """Return the address of the local Ray, which may have exited, or "" if none was started."""
+    """Return the address of the local Ray, which may have exited, or "" if this user has started none."""
     import_ray()
     utils = importlib.import_module("ray._private.utils")
     given = os.environ.get("RAY_ADDRESS", "")
     if given == "auto" or given.startswith(("http://", "https://")):  # The latter is for `ray job`.
         given = ""
-    return given or utils.read_ray_address(None) or ""
+    if given or other_writers(utils.get_ray_address_file(None)):  # Any user can create that file in /tmp.
+        return given
+    return utils.read_ray_address(None) or ""
 
 
 def free_cpus() -> list[float]:

@@ -34,9 +34,9 @@ def janitor_for(directory: Path) -> Iterator[Callable[[], None]]:
     try:
         try:
             subprocess.run(
-                ["/bin/sh", "-c", _WAIT, "janitor", sys.executable, "-m", _MODULE, str(directory)], stdin=reader,
-                stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/", env=python_environment(),
-                start_new_session=True, check=True,
+                ["/bin/sh", "-c", _WAIT, "janitor", sys.executable, "-P", "-m", _MODULE, str(directory)],
+                stdin=reader, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/",
+                env=python_environment(), start_new_session=True, check=True,
             )  # fmt: skip
         finally:
             os.close(reader)
@@ -64,7 +64,7 @@ def clean_up(directory: Path) -> None:
     if (directory / CLUSTER_FILE).exists():
         cluster = ClusterDir.read(directory)
         # In a child, because Ray ends a client whose node stops, as that of a Ray started by the driver now does.
-        command = [sys.executable, "-m", _MODULE, str(directory), "nodes"]
+        command = [sys.executable, "-P", "-m", _MODULE, str(directory), "nodes"]
         with contextlib.suppress(subprocess.TimeoutExpired):
             subprocess.run(command, timeout=_CONNECTED_S, check=False)
         for home in glob(str(home_of(cluster.settings().ray.directory, "*", cluster.cluster_id))):

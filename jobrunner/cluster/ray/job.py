@@ -126,7 +126,8 @@ class _Started(msgspec.Struct, frozen=True):
 def _start_in_child(request: RayRequest, resources: contextlib.ExitStack) -> ClusterDir:
     child = resources.enter_context(
         subprocess.Popen(
-            [sys.executable, "-m", __name__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=python_environment(),
+            [sys.executable, "-P", "-m", __name__], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            env=python_environment(),
             start_new_session=True,  # Ctrl-C must leave the masters running until the job has been killed.
         )
     )  # fmt: skip

@@ -10,10 +10,11 @@ from typing import Any
 import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
-from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, home_of
+from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, check_home, home_of
 from jobrunner.cluster.ray.head import draining_nodes, first_line, import_ray
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import SpecError, Unavailable
+from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
 from jobrunner.spec.settings import RaySection
 
 _CALL_TIMEOUT_S = 60.0  # Timeout for calls to a placed actor.
@@ -39,12 +40,27 @@ def check_section(section: RaySection) -> None:
         home_of(section.directory, "node", "id")
     except (KeyError, ValueError, IndexError):
         raise SpecError(
-            f"ray.directory: found {section.directory!r}, allowed: a path, which may contain {{node}}"
+            f"ray.directory: found {section.directory!r}, allowed: a path, which may contain {{node}} and {{uid}}"
         ) from None
     if not home_of(section.directory, "node", "id").is_absolute():
         raise SpecError(f"ray.directory: found {section.directory!r}, allowed: an absolute path")
+    with contextlib.suppress(OSError):  # Each node checks its own directory too.
+        check_home(home_of(section.directory, "node", "id"))
+    _check_packages(_json_of(section, "runtime_env") or {})
     if 0 < section.workers_max < section.workers_min:
         raise SpecError(f"ray.workers_max: found {section.workers_max}, allowed: at least ray.workers_min, or 0")
+
+
+def _check_packages(value: object) -> None:
+    """Raise SpecError if a runtime environment, or a part of it, would install jobrunner by name."""
+    if isinstance(value, str) and is_jobrunner(value):
+        raise SpecError(f"ray.runtime_env: found {value!r}, allowed: the path of a wheel; {NOT_ON_PYPI}")
+    if isinstance(value, list):
+        for item in value:
+            _check_packages(item)
+    if isinstance(value, dict):
+        for key in ("pip", "uv", "conda", "packages", "dependencies"):
+            _check_packages(value.get(key))
 
 
 def _json_of(section: RaySection, key: str) -> dict[str, Any] | None:
@@ -168,6 +184,8 @@ def results_of(calls: list[Any]) -> list[Any]:
     try:
         results: list[Any] = ray.get(calls, timeout=_CALL_TIMEOUT_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
+        if isinstance(cause := getattr(error, "cause", None), SpecError):
+            raise SpecError(str(cause)) from None
         raise Unavailable(f"a daemon's actor is not responding: {first_line(error)}") from None
     return results
 

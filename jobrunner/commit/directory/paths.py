@@ -159,6 +159,11 @@ def is_part_name(name: str) -> bool:
     return is_plain and all(component and component[0] not in "._" for component in visible)
 
 
+def is_inside(path: str) -> bool:
+    """Return True for a relative path that cannot lead out of its directory, also as the end of an fsspec URL."""
+    return "\0" not in path and "::" not in path and all(one not in ("", ".", "..") for one in path.split("/"))
+
+
 def directories_of(names: Iterable[str]) -> set[str]:
     """Return all directories on these relative paths."""
     return {name[:at] for name in names for at, character in enumerate(name) if character == "/"}

@@ -13,15 +13,15 @@ import uuid
 import msgspec
 
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
-from jobrunner.commit.directory.paths import hidden_name, is_part_name
+from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.errors import Refused, StageGone
+from jobrunner.errors import CorruptData, Refused, StageGone
 from jobrunner.failpoints import failpoint
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
 from jobrunner.storage.object_store import ObjectStore, Sink, Staged
-from jobrunner.storage.urls import shown_url
+from jobrunner.storage.urls import scheme_of, shown_url
 
 JOB, TOKEN = "jr-job", "jr-token"  # Object metadata keys for the job and attempt that wrote a file.
 
@@ -89,18 +89,27 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
     """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
     identity = {"partition": partition, "attempt": attempt, "token": token}
     notes = store.list_files(paths.attempt(**identity))
-    withdraw_begun(store, notes)
+    withdraw_begun(paths, store, notes)
     for path in [*store.list_files(paths.data(**identity)), *notes]:
         store.delete(path)
 
 
-def withdraw_begun(store: ObjectStore, notes: list[str]) -> None:
+def is_own(paths: StorePaths, store: ObjectStore, staged: Staged) -> bool:
+    """Return whether a handle that was read from the store, which others may write to, stays inside the output."""
+    is_upload = staged.source != staged.target and (store.kind == "multipart" or scheme_of(paths.url) == "s3")
+    named = [staged.target] if is_upload else [staged.target, staged.source]
+    prefix = f"{paths.output}/"
+    return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named)
+
+
+def withdraw_begun(paths: StorePaths, store: ObjectStore, notes: list[str]) -> None:
     """Withdraw the files described by the `.begun` markers among these paths, so that they cannot be released."""
     for path in notes:
         if path.endswith(".begun"):
             with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
                 staged = _staged.decode(store.read(path)[0])
-                if staged.target != staged.source:  # Otherwise the file is at its final path and may be committed.
+                is_final = staged.target == staged.source  # Then the file may be committed.
+                if not is_final and is_own(paths, store, staged):
                     store.withdraw(staged)
 
 
@@ -114,4 +123,8 @@ def read_sealed(
     paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
 ) -> dict[str, Staged]:
     """Return an attempt's staged files by name. Raises FileNotFoundError if it is unsealed or was cleaned up."""
-    return _sealed.decode(store.read(paths.sealed(partition=partition, attempt=attempt, token=token))[0])
+    path = paths.sealed(partition=partition, attempt=attempt, token=token)
+    sealed = _sealed.decode(store.read(path)[0])
+    if not all(is_own(paths, store, staged) for staged in sealed.values()):
+        raise CorruptData(f"{path} names a file outside the output", url=path)
+    return sealed

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest
-from jobrunner.commit.object_store.attempt import JOB, withdraw_begun
+from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.failpoints import failpoint
@@ -62,11 +62,14 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
 def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
     """Return the reservation for _SUCCESS ("" if there is none), or None if the job was cleaned up or retracted."""
     try:
-        return _decoder.decode(store.read(paths.marker)[0]).reserved
+        reserved = _decoder.decode(store.read(paths.marker)[0]).reserved
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
         raise CorruptData(f"{paths.marker} is damaged: {error}", url=paths.marker) from error
+    if reserved and not is_own(paths, store, Staged(paths.success, reserved)):
+        raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)
+    return reserved
 
 
 class StoreOutputState(OutputState, frozen=True):
@@ -98,7 +101,7 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
     if reserved:
         store.withdraw(Staged(paths.success, reserved))
     if store.kind != "manifest":
-        withdraw_begun(store, store.list_files(paths.attempts))
+        withdraw_begun(paths, store, store.list_files(paths.attempts))
 
 
 def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:

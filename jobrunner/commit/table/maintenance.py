@@ -31,6 +31,7 @@ from jobrunner.formats.lakehouse.formats import (
     load_snapshot,
     open_table,
     stored_address,
+    trusted_address,
 )
 from jobrunner.formats.lakehouse.table import OVERWRITING, Address, table_errors
 from jobrunner.formats.registry import input_format
@@ -59,8 +60,13 @@ def find_table(url: str) -> Address | None:
         return None
     directory = open_directory(url)
     sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
-    found = stored_address(url) or next(filter(None, (read_json(directory, one, Address) for one in sentinels)), None)
+    found = stored_address(url) or next(filter(None, (_submitted_address(directory, one) for one in sentinels)), None)
     return found if found is not None and found.kind == "iceberg" else Address("delta", url)
+
+
+def _submitted_address(directory: TableDirectory, sentinel: str) -> Address | None:
+    address = read_json(directory, sentinel, Address)
+    return None if address is None else trusted_address(address, f"{directory.url}/{sentinel}")
 
 
 def _is_directory(url: str) -> bool:
@@ -137,7 +143,7 @@ class TableLocation:
 
     def _job(self, job: JobId) -> TableJob:
         url = self._directory.url
-        address = read_json(self._directory, f"{STAGING}/{job}/SUBMITTED", Address) or find_table(url)
+        address = _submitted_address(self._directory, f"{STAGING}/{job}/SUBMITTED") or find_table(url)
         if address is None or address.kind == "delta":  # The table may be mounted at another path here.
             address = Address("delta", url)
         return TableJob(self._directory, address, job, OutputSection())

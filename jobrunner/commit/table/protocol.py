@@ -26,7 +26,15 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner.commit.manifest import CommitRecord, Manifest, Part, make_manifest, with_all_files
+from jobrunner.commit.manifest import (
+    CommitRecord,
+    Manifest,
+    Part,
+    check_files,
+    check_paths,
+    make_manifest,
+    with_all_files,
+)
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import TableDirectory
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
@@ -65,12 +73,18 @@ class TableRecord(msgspec.Struct, frozen=True):
     layout: Layout  # Of the job's files.
     version: int | None  # The table's version when the publication started.
 
+    def __post_init__(self) -> None:
+        check_files(self.record.winners, where=f"the record of {self.record.job}")
+
 
 class TableManifest(msgspec.Struct, frozen=True):
     """The files that a committed job added to a table."""
 
     manifest: Manifest
     committed_ms: int
+
+    def __post_init__(self) -> None:
+        check_paths(self.manifest, where=f"the manifest of {self.manifest.job}")
 
 
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:

@@ -268,12 +268,23 @@ def stored_address(url: str) -> Address | None:
     except (OSError, msgspec.MsgspecError) as error:
         raise SpecError(shown_url(f"{url}/{ADDRESS_FILE} cannot be read: {error}")) from error
     if address.kind == "iceberg":
+        address = trusted_address(address, f"{url}/{ADDRESS_FILE}")
         with table_errors("read", address):
             snapshot = open_table(address).load()
         if snapshot is not None and snapshot.location != url:
             place = shown_url(snapshot.location)
             raise SpecError(f"{shown_url(url)} is a copy or an old directory of {address}, which is in {place}")
     return address
+
+
+def trusted_address(address: Address, record_url: str) -> Address:
+    """Return what is safe to use of an address from a file that others may have written. Raises SpecError."""
+    if address.kind != "iceberg":
+        return address
+    require_library("iceberg")
+    from jobrunner.formats.lakehouse.iceberg_trust import trusted_catalog
+
+    return Address("iceberg", address.name, trusted_catalog(address, record_url))
 
 
 def require_library(kind: Kind, *, where: str = "") -> None:

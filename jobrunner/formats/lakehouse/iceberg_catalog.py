@@ -35,11 +35,11 @@ from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
 from pyiceberg.types import DoubleType, LongType, NestedField
-from pyiceberg.utils.config import Config
 from pyiceberg.utils.datetime import date_to_days
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO, url_of
+from jobrunner.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
 from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
 from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, with_only_ids
 from jobrunner.formats.lakehouse.table import (
@@ -69,7 +69,7 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
 
     Properties that may be secret stay in pyiceberg's configuration, which each host reads for itself.
     """
-    config = Config()
+    config = trusted_config()
     name = config.get_default_catalog_name()
     if catalog is None:
         catalog = name if config.get_catalog_config(name) else f"./{DEFAULT_WAREHOUSE}"
@@ -114,14 +114,14 @@ class IcebergCatalog(Table):
     def _catalog(self) -> Catalog:
         properties = dict(self.address.catalog)
         name = properties.pop("name")
-        configured = (Config().get_catalog_config(name) or {}).get("uri")
+        configured = (trusted_config().get_catalog_config(name) or {}).get("uri")
         if configured and not self.address.catalog_file and properties.get("uri", configured) != configured:
             raise SpecError(  # pyiceberg would send the credentials of one to the other.
                 f"the catalog {name} is at {shown_url(str(configured))} in this host's pyiceberg configuration, not at "
                 f"{properties['uri']}: use another name"
             )
         properties["py-io-impl"] = f"{StorageFileIO.__module__}.{StorageFileIO.__name__}"
-        return load_catalog(name, **properties)
+        return with_own_io(load_catalog(name, **properties))
 
     def _has_catalog(self) -> bool:
         """Return False for a SQLite catalog that does not exist yet, which connecting would create."""
@@ -245,6 +245,7 @@ class _IcebergSnapshot(Snapshot):
 
     def layout(self, mode: Mode) -> Layout:
         table = self._table
+        check_no_plugin(self._address, table.properties)
         if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
         columns, partition = {field.field_id: field.name for field in table.schema().fields}, []
@@ -279,6 +280,7 @@ class _IcebergSnapshot(Snapshot):
         return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
 
     def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+        check_no_plugin(self._address, self._table.properties)
         old = list(self._live_files(manifest.ManifestContent.DATA)) if mode in OVERWRITING else []
         if mode == "overwrite_partitions":
             written = {_partition_record(file) for file in files}

@@ -22,8 +22,10 @@ from pathlib import Path
 
 import msgspec
 
+import jobrunner
 from jobrunner.errors import TaskError
 from jobrunner.files import make_directories
+from jobrunner.ownership import other_writers
 from jobrunner.planner.code_bundle import Requirements
 
 _KEPT = 10  # Maximum number of cached environments. The least recently used is evicted first.
@@ -60,7 +62,7 @@ def enter_environment(requirements: Requirements, worker_directory: str) -> None
 
 
 def _home(worker_directory: str) -> Path:
-    """Return the root directory for environments: in the user's cache if writable, else in the worker directory."""
+    """Return the root directory for environments: in the user's cache if private, else in the worker directory."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     with contextlib.suppress(OSError):
         os.makedirs(cache, exist_ok=True)
@@ -68,9 +70,9 @@ def _home(worker_directory: str) -> Path:
         home = Path(parent, "jobrunner", "environments")
         with contextlib.suppress(OSError):
             make_directories(home, levels=2)
-            if os.access(home, os.W_OK):
+            if os.access(home, os.W_OK) and not other_writers(home.parent) and not other_writers(home):
                 return home
-    raise TaskError(f"requirements: neither {cache} nor {worker_directory} can be written")
+    raise TaskError(f"requirements: neither {cache} nor {worker_directory} has a place that only you can write to")
 
 
 def _packages(directory: Path) -> Path:
@@ -83,24 +85,41 @@ def _create(directory: Path, requirements: Requirements) -> None:
         raise TaskError(failure.read_text())
     shutil.rmtree(directory, ignore_errors=True)
     print(f"installing the job's requirements into {directory}", flush=True)
-    _run([sys.executable, "-m", "venv", "--without-pip", str(directory)], directory.parent)
+    _run([sys.executable, "-P", "-m", "venv", "--without-pip", str(directory)], directory.parent)
     own = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
     (_packages(directory) / "worker.pth").write_text("\n".join(own))  # Lets pip see the worker's packages.
     for package in requirements.packages:
         (directory / package.name).write_bytes(package.data)
     (directory / "requirements.txt").write_text(requirements.text)
-    loaded = _loaded_packages()
+    own_version = _declare_jobrunner(_packages(directory), own)
+    loaded = sorted({*_loaded_packages(), f"jobrunner=={own_version}"})
     (directory / "loaded.txt").write_text("\n".join(loaded))
     python = str(directory / "bin" / "python")
     if importlib.util.find_spec("pip") is None:
-        _run([python, "-m", "ensurepip"], directory)
+        _run([python, "-P", "-m", "ensurepip"], directory)
     try:
-        _run([python, "-m", "pip", "install", "-r", "requirements.txt", "-c", "loaded.txt"], directory)
+        _run([python, "-P", "-m", "pip", "install", "-r", "requirements.txt", "-c", "loaded.txt"], directory)
     except TaskError as error:
         text = f"{error} (jobrunner has loaded {', '.join(loaded)}: these versions cannot be changed)"
         failure.write_text(text)
         raise TaskError(text) from None
     (directory / "ready").touch()
+
+
+def _declare_jobrunner(packages: Path, paths: list[str]) -> str:
+    """Make sure that pip finds jobrunner installed, and return the version that it finds.
+
+    If a requirement depended on jobrunner, pip would otherwise download the unrelated project of that name.
+    """
+    from importlib.metadata import distributions
+
+    for installed in distributions(name="jobrunner", path=paths):
+        return installed.version
+    version = jobrunner.__version__  # This worker runs from a directory on PYTHONPATH.
+    record = packages / f"jobrunner-{version}.dist-info"
+    record.mkdir()
+    (record / "METADATA").write_text(f"Metadata-Version: 2.1\nName: jobrunner\nVersion: {version}\n")
+    return version
 
 
 def _run(argv: list[str], directory: Path) -> None:
@@ -123,7 +142,7 @@ def _loaded_packages() -> list[str]:
     from importlib.metadata import packages_distributions, version
 
     names = {name for top, names in packages_distributions().items() if _is_loaded(top) for name in names}
-    return [f"{name}=={version(name)}" for name in sorted(names)]
+    return [f"{name}=={version(name)}" for name in sorted(names - {"jobrunner"})]
 
 
 def _is_loaded(top: str) -> bool:

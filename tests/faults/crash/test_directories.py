@@ -186,8 +186,8 @@ def test_worker_start_failure_is_reported_and_others_keep_running(home: Path) ->
     for port in free_ports("127.0.0.1", 3):
         add_worker(cluster, port=port)
     _, hanging, ending = cluster.file.workers
-    arguments, hanging.argv[1:3] = hanging.argv[1:3], ["-c", "import time; time.sleep(600)"]
-    ending.argv[1:3] = ["-c", "exit('no such library')"]
+    arguments, hanging.argv[2:4] = hanging.argv[2:4], ["-c", "import time; time.sleep(600)"]
+    ending.argv[2:4] = ["-c", "exit('no such library')"]
     cluster.write()
     settings = cluster.settings()
     soon = replace(settings, cluster=replace(settings.cluster, start_timeout_ms=5_000))
@@ -202,7 +202,7 @@ def test_worker_start_failure_is_reported_and_others_keep_running(home: Path) ->
     os.kill(before[1].pid, signal.SIGKILL)
     cluster = ClusterDir.read(home)
     for daemon in cluster.file.workers[1:]:
-        daemon.argv[1:3] = arguments
+        daemon.argv[2:4] = arguments
     cluster.write()
     (home / "cluster.toml").write_text(dump_toml(settings))
     jobrunner("cluster", "up", "--dir", home)

@@ -231,9 +231,9 @@ def world(
 def run_program(made: ClusterDir, program: str) -> None:
     """Make every daemon run this source at startup. The cluster must not be running yet."""
     for daemon in (*made.file.masters, *made.file.workers):
-        python, module = daemon.argv[0], daemon.argv[1:3]
+        python, module = daemon.argv[0], daemon.argv[2:4]
         assert module == ["-m", "jobrunner"], daemon.argv
-        daemon.argv = [python, "-c", f"{program}\nfrom jobrunner.cli import main\nmain()\n", *daemon.argv[3:]]
+        daemon.argv = [python, "-c", f"{program}\nfrom jobrunner.cli import main\nmain()\n", *daemon.argv[4:]]
 
 
 def end_of(pid: int, *, timeout_s: float) -> int | None:

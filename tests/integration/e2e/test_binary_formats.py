@@ -92,6 +92,6 @@ def test_missing_extra_names_its_command(tmp_path: Path, on_worker: bool) -> Non
     env = {**os.environ, "PYTHONPATH": str(tmp_path)}
     result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     where = " on this worker" * on_worker
-    assert f"Avro needs fastavro, which is not installed{where}: pip install 'jobrunner[avro]'" in result.stderr
+    assert f"Avro needs fastavro, which is not installed{where}: pip install 'fastavro>=" in result.stderr
     assert result.returncode == (1 if on_worker else 2) and not (tmp_path / "out").exists()
     assert on_worker or len(result.stderr.splitlines()) == 1

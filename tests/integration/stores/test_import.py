@@ -37,7 +37,7 @@ def test_missing_library_error_names_install_command() -> None:
         "try:\n"
         "    open_filesystem('gs://bucket/x')\n"
         "except SpecError as error:\n"
-        "    assert str(error).endswith(\"pip install 'jobrunner[gcs]'\"), error\n"
+        '    assert "pip install \'gcsfs>=" in str(error), error\n'
         "else:\n"
         "    raise AssertionError\n"
     )

@@ -1,10 +1,12 @@
 """COMMIT.json, _SUCCESS, and verification of an output against its manifest."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
+from jobrunner import open_output
 from jobrunner.commit.manifest import (
     CommitRecord,
     InputEntry,
@@ -131,13 +133,35 @@ def test_verify_reports_inconsistent_manifest(output: Path) -> None:
     manifest = json.loads((output / "_SUCCESS").read_text())
     parts = manifest["parts"]
     parts[1] = {**parts[0], "attempt": 5, "name": "part-00001.txt", "checksum": "md5:00"}
-    parts.append({**parts[2], "name": "../x"})
     parts.append(parts[2])
     (output / "_SUCCESS").write_text(json.dumps(manifest))
     problems = "\n".join(verify_output(str(output)).problems)
     for words in ("partition 0 has parts of 2 attempts", "partition 1 has no part", "is listed 2 times",
-                  "checksum 'md5:00' uses an unsupported", "'../x' is not a valid part name"):  # fmt: skip
+                  "checksum 'md5:00' uses an unsupported"):  # fmt: skip
         assert words in problems
+
+
+@pytest.mark.parametrize("field", ["name", "path", "output"])
+@pytest.mark.parametrize("value", ["../beside.txt", "/etc/hostname", "a/../../beside.txt", "a::file://beside.txt"])
+def test_manifest_cannot_name_a_file_outside(output: Path, field: str, value: str) -> None:
+    manifest = json.loads((output / "_SUCCESS").read_text())
+    manifest["named_parts"] = [manifest["parts"][0] | {field: value}]
+    (output / "_SUCCESS").write_text(json.dumps(manifest))
+    with pytest.raises(CorruptData, match=re.escape(value)):
+        open_output(output)
+    assert value in verify_output(str(output)).problems[0]
+
+
+def test_part_cannot_be_a_link_to_a_file_outside(output: Path) -> None:
+    part = output / "part-00000.txt"
+    part.symlink_to(part.rename(output.parent / "beside.txt"))
+    with pytest.raises(CorruptData, match="link to a file outside"):
+        open_output(output)
+
+
+def test_summary_in_a_record_cannot_name_a_file_outside() -> None:
+    with pytest.raises(CorruptData, match="invalid"):
+        record([Winner(0, 1, Token(1), [OutputFile("main", "../beside.txt", 2, 9, "crc32:0a", count=1)])])
 
 
 @pytest.mark.parametrize("what", ["nothing", "no success", "foreign success", "part is a directory"])

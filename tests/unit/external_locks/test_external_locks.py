@@ -70,7 +70,7 @@ def test_password_in_url_is_rejected_and_not_echoed() -> None:
 
 def test_missing_library_error_shows_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jobrunner.external_locks.address.find_spec", lambda name: None)
-    with pytest.raises(SpecError, match=r"pip install 'jobrunner\[etcd\]'"):
+    with pytest.raises(SpecError, match=r"pip install 'etcd3gw>="):
         check_external_lock(LOCK_URL, "/out")
 
 

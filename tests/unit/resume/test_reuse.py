@@ -608,6 +608,33 @@ def test_next_job_deletes_the_expired_work_of_its_user_in_a_checkpoint(project: 
     assert failed not in store.lineages() and store.lineages(scope_of(ann))
 
 
+@pytest.mark.parametrize("checkpoint", ["open", "memory://checkpoints/signed"])
+def test_checkpoint_that_others_can_write_is_signed(project: Project, checkpoint: str) -> None:
+    Path("open").mkdir()
+    Path("open").chmod(0o777)
+    options = {"checkpoint": checkpoint, "user": str(project.home)[-40:]}
+    own = {"resume.bytes_max": 0, "resume.key_file": "own.key"}
+    fail_in_reduce(project, settings=own, **options)
+    assert Path("own.key").stat().st_mode & 0o077 == 0
+    with pytest.raises(SpecError, match="not signed with your key"):
+        project.plan(own | {"resume.key_file": "other.key"}, resume=True, **options)
+    store = checkpoint_store(canonical_url(checkpoint))
+    [lineage] = store.lineages(scope_of(options["user"]))
+    block = next(f"{lineage}/{name}" for name in sorted(store.names(lineage)) if name.endswith(".0"))
+    store.write(block, [store.read(block)[:-64], b"0" * 64])  # The block is intact, so only its signature can tell.
+    assert project.resume(own, **options).reused["map"] == ALL_MAPS["map"] - 1
+
+
+def test_work_that_others_could_have_changed_is_not_reused(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    fail_in_reduce(project, checkpoint="shared")
+    for lineage in (*Path("finished").iterdir(), *Path("shared/_finished").iterdir()):
+        lineage.chmod(0o777)
+    with pytest.raises(SpecError, match="every user can write to"):
+        project.plan(resume=True, checkpoint="shared")
+    assert not any(project.resume().reused.values())
+    assert "may contain their code" in caplog.text
+
+
 def test_unusable_checkpoint_is_an_error(project: Project) -> None:
     fail_in_reduce(project, checkpoint="shared", settings={"resume.bytes_max": 0})
     for path in Path("shared").rglob("*.jsonl"):

@@ -1,0 +1,66 @@
+"""Checks that no other user can change a file or directory from which we take code, pickles or paths.
+
+This user and root are trusted. The functions return the reason why a path is not private, or "". A missing path has no
+such reason, so check a directory after creating it.
+"""
+
+import grp
+import os
+import pwd
+import stat
+from functools import cache
+from pathlib import Path
+
+StrPath = str | os.PathLike[str]
+
+
+def other_writers(path: StrPath) -> str:
+    """Describe who else can write to a file or directory, whatever the directories above it allow."""
+    try:
+        status = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    return _other_owner(path, status) or _open_mode(path, status)
+
+
+def other_writers_along(path: StrPath) -> str:
+    """Like `other_writers`, but also describe who else can exchange `path`, or a directory or link above it."""
+    absolute = Path(path).absolute()
+    resolved = Path(os.path.realpath(path))
+    for entry in (*absolute.parents, absolute, *resolved.parents):
+        try:
+            status = os.lstat(entry)
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        if reason := _other_owner(entry, status):
+            return reason
+        # In a sticky directory, such as /tmp, others can add entries but not exchange ours.
+        is_exempt = stat.S_ISLNK(status.st_mode) or status.st_mode & stat.S_ISVTX
+        if not is_exempt and (reason := _open_mode(entry, status)):
+            return reason
+    return other_writers(resolved)
+
+
+def _other_owner(path: StrPath, status: os.stat_result) -> str:
+    if status.st_uid in (os.geteuid(), 0, os.stat("/").st_uid):  # In a user namespace, root has another number.
+        return ""
+    return f"{path} belongs to another user (uid {status.st_uid})"
+
+
+def _open_mode(path: StrPath, status: os.stat_result) -> str:
+    if status.st_mode & stat.S_IWOTH:
+        return f"every user can write to {path}"
+    if status.st_mode & stat.S_IWGRP and not _is_own_group(status.st_gid):
+        return f"the group {status.st_gid} can write to {path}"
+    return ""
+
+
+@cache
+def _is_own_group(gid: int) -> bool:
+    """Return whether a group is this user's private one, which many systems make the files of a user writable for."""
+    try:
+        user = pwd.getpwuid(os.geteuid())
+        group = grp.getgrgid(gid)
+    except KeyError:
+        return False
+    return gid == user.pw_gid and group.gr_name == user.pw_name and set(group.gr_mem) <= {user.pw_name}
