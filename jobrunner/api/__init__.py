@@ -10,7 +10,7 @@
     leftovers.py                            clean up after killed runs
     locks.py, kv.py, sessions.py            locks and the key-value store; async_client.py for asyncio
     doctor.py, diagnosis.py                 cluster health checks
-    notebook.py, secret_masking.py          notebook display; redaction of secrets in the job status
+    notebook.py                             notebook display
 
     Job.run or Client.submit ──► submission.py ──► JobHandle.wait ──► JobResult
                                        └─► cluster_connection.py ──► masters

@@ -31,7 +31,6 @@ from jobrunner.api.exclusive import exclusive
 from jobrunner.api.handle import ENDED, JobHandle
 from jobrunner.api.map_tasks import final_tasks, wanted_tasks
 from jobrunner.api.pipes import pipe_name, store_pipe
-from jobrunner.api.secret_masking import mask_params, program_command
 from jobrunner.api.shipping.pickling import pack_job, snapshot_of, step_codes
 from jobrunner.api.trial import check_trial_output, first_splits
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
@@ -60,6 +59,7 @@ from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
 from jobrunner.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
 from jobrunner.runtime.loading.importing import refuse_during_import
 from jobrunner.runtime.random_numbers import draw_seeds
+from jobrunner.secret_masking import mask_params, program_command
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.blobs import Spools, open_blob
 from jobrunner.storage.urls import canonical_url, refuse_ray_working_directory, shown_url

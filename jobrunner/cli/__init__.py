@@ -7,7 +7,7 @@
     doctor.py, kv.py, locks.py, logs.py, masters.py, replay.py, report.py, workers.py: the commands of the same name
     compat.py    streaming, mrjob
     options.py   shared options                     connect.py   locates the cluster and its token
-    target.py    imports the user's Job             stdio.py     handles closed or unwritable standard streams
+    target.py    imports the user's Job             stdio.py     guards the standard streams and the terminal
     display.py   job progress and results           present.py   formats JSON objects and tables
 
 Results (a job id, a JSON object, a table) go to stdout; everything else goes to stderr. Commands import large modules
@@ -30,12 +30,12 @@ def main() -> None:
     """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
     if _NEED_HASH_SEED.intersection(sys.argv[1:2]) and sys.argv[0].endswith(_PROGRAMS):
         restart_with_hash_seed()
-    from jobrunner.cli.stdio import escape_unprintable, ignore_stderr_errors, open_closed
+    from jobrunner.cli.stdio import escape_unprintable, guard_streams, open_closed
     from jobrunner.gc_pause import gc_paused
 
     open_closed()
     escape_unprintable()
-    ignore_stderr_errors()
+    guard_streams()
     with gc_paused():
         from jobrunner.cli.app import run_app
 

@@ -4,6 +4,7 @@ Results go to stdout. Progress and anything printed by the job's functions go to
 """
 
 import contextlib
+import io
 import os
 import sys
 import threading
@@ -23,6 +24,7 @@ from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.protocol.client import JobStatus
 from jobrunner.protocol.values import ResourceRequest
+from jobrunner.terminal import escape_controls
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
@@ -129,15 +131,25 @@ class LiveDisplay:
 
     def __init__(self) -> None:
         from rich.console import Console
+        from rich.file_proxy import FileProxy
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+        class AboveBars(FileProxy):
+            def write(self, text: str) -> int:
+                return super().write(escape_controls(text))
+
+        # Rich draws with control characters, so it bypasses the escaping of sys.stderr.
+        raw = io.BufferedWriter(io.FileIO(sys.stderr.fileno(), "w", closefd=False))
+        console = Console(file=io.TextIOWrapper(raw, sys.stderr.encoding, errors="backslashreplace"))
+        self._redirected = contextlib.redirect_stderr(AboveBars(console, sys.stderr))
         self._progress = Progress(
             TextColumn("{task.description:<10}", markup=False),
             BarColumn(bar_width=30),
             MofNCompleteColumn(),
             TimeElapsedColumn(),
             TextColumn("{task.fields[note]}", markup=False),
-            console=Console(stderr=True),
+            console=console,
+            redirect_stderr=False,
             transient=True,
         )
         self._bars: dict[str, TaskID] = {}
@@ -146,27 +158,27 @@ class LiveDisplay:
         for index, stage in enumerate(status.stages):
             if stage.name not in self._bars:
                 if index == 0:
-                    self._progress.console.print(
-                        f"job {status.id} ({status.name}) -> {status.output}", markup=False, highlight=False
-                    )
+                    self.write(f"job {status.id} ({status.name}) -> {status.output}")
                 self._bars[stage.name] = self._progress.add_task(stage.name, total=stage.tasks, start=False, note="")
             bar = self._bars[stage.name]
             if stage.attempts.get("started") and not self._progress.tasks[bar].started:
                 self._progress.start_task(bar)
-            self._progress.update(bar, completed=stage.done, note=_note(status, index))
+            self._progress.update(bar, completed=stage.done, note=escape_controls(_note(status, index)))
             if stage.done == stage.tasks and self._progress.tasks[bar].started:
                 self._progress.stop_task(bar)
 
     def write(self, text: str) -> None:
-        self._progress.console.print(text, markup=False, highlight=False, soft_wrap=True)
+        self._progress.console.print(escape_controls(text), markup=False, highlight=False, soft_wrap=True)
 
     def __enter__(self) -> Self:
         self._progress.start()
+        self._redirected.__enter__()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._redirected.__exit__(kind, error, trace)
         self._progress.stop()
 
 

@@ -21,6 +21,7 @@ from jobrunner.cli.connect import (
     open_client,
 )
 from jobrunner.cli.options import takes_cluster
+from jobrunner.cli.stdio import users_own_output
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
 
@@ -176,7 +177,8 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
     if final and not stage.final:
         raise SpecError(f"--output: {attempt} writes no part of the output, only input of later tasks")
     try:
-        return prepared.run(attempt, decoded, stage)
+        with users_own_output():
+            return prepared.run(attempt, decoded, stage)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit also fails an attempt.
@@ -201,7 +203,8 @@ def _debug(error: BaseException) -> None:
 
     from jobrunner.runtime.user_code import first_foreign
 
-    pdb.post_mortem(first_foreign(error) or error.__traceback__)
+    with users_own_output():
+        pdb.post_mortem(first_foreign(error) or error.__traceback__)
 
 
 def _summary(done: "MapDone | OutputDone") -> str:

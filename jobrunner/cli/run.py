@@ -26,6 +26,7 @@ from jobrunner.cli.options import (
     takes_cluster,
     takes_job,
 )
+from jobrunner.cli.stdio import users_own_output
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import is_table, output_format
@@ -224,7 +225,7 @@ def _run_inline(
     settings = load_settings()
     job, request = _load(arguments)
     is_piped = as_json or (prints and not sys.stdout.isatty())
-    with _signals_as_interrupts(), redirect_stdout(sys.stderr) if is_piped else nullcontext():
+    with _signals_as_interrupts(), redirect_stdout(sys.stderr) if is_piped else nullcontext(), users_own_output():
         status = run_in_process(job, msgspec.structs.replace(request, is_printed=prints), settings, launch)
     _conclude(status, as_json=as_json, file_format=output_format(job.output_format), prints=prints)
 
@@ -303,9 +304,9 @@ def _run_on_cluster(
 
 
 def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRequest]":
-    from jobrunner.api.secret_masking import mask_command
     from jobrunner.api.submission import make_request
     from jobrunner.cli.target import load_target
+    from jobrunner.secret_masking import mask_command
 
     target = load_target(arguments.target) if isinstance(arguments.target, str) else arguments.target()
     job = _with_overrides(target.job, arguments.overrides)

@@ -14,6 +14,7 @@ import msgspec
 
 from jobrunner.api.job import Job
 from jobrunner.api.shipping.local_modules import add_job_file
+from jobrunner.cli.stdio import users_own_output
 from jobrunner.errors import SpecError
 
 DEFAULT_NAME = "job"
@@ -69,7 +70,7 @@ def _from_file(path: Path) -> ModuleType:
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # Dataclasses and pickle look the module up by name.
     try:
-        with redirect_stdout(sys.stderr):
+        with redirect_stdout(sys.stderr), users_own_output():
             spec.loader.exec_module(module)
     except SyntaxError as error:
         raise _syntax_error(path, error) from error
@@ -88,7 +89,7 @@ def _from_module(name: str) -> ModuleType:
     if here not in sys.path and not sys.flags.safe_path:  # Like `python -m`.
         sys.path.insert(0, here)
     try:
-        with redirect_stdout(sys.stderr):
+        with redirect_stdout(sys.stderr), users_own_output():
             return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name and (name == error.name or name.startswith(error.name + ".")):

@@ -29,6 +29,7 @@ from jobrunner.hash_seed import has_hash_seed
 from jobrunner.host import ui_address
 from jobrunner.ids import MemberId
 from jobrunner.own_directory import check_own_directory, run_in_own_directory
+from jobrunner.secret_masking import sanitize
 from jobrunner.spec.load import override_section
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import read_settings
@@ -45,13 +46,15 @@ _LOCK_S = 10.0  # Several daemons may start from one directory concurrently.
 SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop delays the thread that writes the log.
 
 
+class _SanitizingFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return sanitize(super().format(record))
+
+
 def start_logging() -> None:
-    logging.basicConfig(
-        level=os.environ.get("JOBRUNNER_LOG", "INFO").upper(),
-        format="%(asctime)s %(levelname)s %(name)s: %(message)s",
-        stream=sys.stderr,
-        force=True,
-    )
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_SanitizingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=os.environ.get("JOBRUNNER_LOG", "INFO").upper(), handlers=[handler], force=True)
 
 
 def run_loop(work: Coroutine[Any, Any, T]) -> T:

@@ -9,7 +9,6 @@ import errno
 import os
 import re
 import selectors
-import shlex
 import shutil
 import signal
 import subprocess
@@ -23,6 +22,7 @@ from jobrunner import system
 from jobrunner.compat.lines import whole_lines, with_newlines
 from jobrunner.compat.workspace import Workspace
 from jobrunner.errors import TaskError
+from jobrunner.secret_masking import mask_command
 
 _READ_BYTES = 1 << 20
 _BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_Run._pace` sleeps.
@@ -114,7 +114,7 @@ class _Run:
 
     @property
     def _name(self) -> str:
-        return f"{self._program.role} `{shlex.join(self._program.arguments):.200}`"
+        return f"{self._program.role} `{mask_command(self._program.arguments):.200}`"
 
     def communicate(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
         """Feed `blocks` to the program and yield its output as it arrives. Raises ProgramFailed."""

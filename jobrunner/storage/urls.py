@@ -22,8 +22,11 @@ _COMPRESSED = {
     ".gz": "gzip", ".bgz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".lz4": "lz4", ".snappy": "snappy",
     ".deflate": "deflate",
 }  # fmt: skip
-_PASSWORD = re.compile(r"(?P<before>[a-z][a-z0-9+.-]*://[^/@:]*):[^/@]*@", re.IGNORECASE)
-_SECRET = re.compile(r"(?i)\b(?P<name>[\w.-]*(?:sig|token|secret|password|credential|key|code)[\w.-]*)=[^&#\s]*")
+# The leader applies these to the errors of jobs, so they must take linear time.
+_PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
+_NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
+_PARAMETER = re.compile(rf"{_NAME.pattern}[^&#\s]*")
+_SECRET = re.compile("sig|token|secret|passw|pwd|credential|key|code|auth", re.IGNORECASE)
 
 
 def plain_url(text: str, what: str = "URL") -> str:
@@ -119,7 +122,15 @@ def shown_url(text: str) -> str:
     if "://" not in text:
         return text
     text = _PASSWORD.sub(r"\g<before>:***@", text)
-    return _SECRET.sub(r"\g<name>=***", text) if "?" in text else text
+    return _PARAMETER.sub(_mask_parameter, text) if "?" in text else text
+
+
+def _mask_parameter(match: re.Match[str]) -> str:
+    """Mask a parameter, or else the first secret one inside its value, which may be a path followed by a query."""
+    for inner in _NAME.finditer(match[0]):
+        if _SECRET.search(inner[0]):
+            return f"{match[0][: inner.end()]}***"
+    return match[0]
 
 
 def refuse_ray_working_directory(what: str, url: str) -> None:
@@ -133,7 +144,7 @@ def refuse_ray_working_directory(what: str, url: str) -> None:
 
 def refuse_password(url: str, what: str) -> None:
     """Raise SpecError for a URL that contains a password, which would persist in the masters' log."""
-    if _PASSWORD.match(url):
+    if _PASSWORD.match(url, max(0, url.find("://"))):
         raise SpecError(
             f"{what}: {shown_url(url)} contains a password, which would be stored with the job; pass it to workers via "
             "the environment, a profile or storage.config_dir",

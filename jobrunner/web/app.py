@@ -16,7 +16,7 @@ from aiohttp import web
 from jobrunner.clock import DurationCounts
 from jobrunner.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.protocol.views import JobView, View
-from jobrunner.web.authorization import Caller
+from jobrunner.web.authorization import Caller, check_again
 from jobrunner.web.frontend import problem
 from jobrunner.web.rest import TABLE
 from jobrunner.web.routes import API, Route, StreamResult, TextResponse, from_body, from_query
@@ -117,6 +117,7 @@ class App:
             raise Denied(f"role: found {found}, needed: {needed}")
         if request.method == "POST":
             params = from_body(route.parameters, values, await request.read())
+            await check_again(request)  # The caller decides how long the body takes.
         else:
             query = {name: request.query.getall(name) for name in request.query}
             params = from_query(route.parameters, values, query)

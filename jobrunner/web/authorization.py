@@ -199,3 +199,13 @@ def _is_ip(host: str) -> bool:
 def is_secure(request: web.Request) -> bool:
     """Return whether the browser uses TLS, even if a proxy terminates it. A forged `Origin` is harmless here."""
     return request.secure or request.headers.get("Origin", "").startswith("https://")
+
+
+AUTHORIZER = web.RequestKey("authorizer", Authorizer)  # Set for a request once its caller is authenticated.
+
+
+async def check_again(request: web.Request) -> None:
+    """Raise Denied if a request's token or cookie has expired or been revoked since the request began."""
+    authorizer = request.get(AUTHORIZER)
+    if authorizer is not None and await authorizer.caller(request.headers, request.cookies) == ANONYMOUS:
+        raise Denied("this session has expired or was revoked")

@@ -20,6 +20,7 @@ from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.ids import JobId
 from jobrunner.protocol.client import GetHistory, JobHistory
 from jobrunner.protocol.views import Changes, GetChanges, history_view
+from jobrunner.web.authorization import check_again
 from jobrunner.web.source import Source
 
 logger = logging.getLogger(__name__)
@@ -60,7 +61,10 @@ class EventStreams:
         self._next: dict[tuple[JobId | None, str], asyncio.Task[EventBatch]] = {}
 
     async def serve(self, request: web.Request, source: Source, job: JobId | None) -> web.StreamResponse:
-        """Send events, optionally for one `job`, until the client disconnects. Raises Unavailable or UnknownJob."""
+        """Send events, optionally for one `job`, until the client disconnects or loses its access.
+
+        Raises Unavailable or UnknownJob.
+        """
         if self.count >= STREAMS_MAX:
             raise Unavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
         last = _LAST.fullmatch(request.headers.get("Last-Event-ID", ""))
@@ -79,6 +83,7 @@ class EventStreams:
                         await stream.send(event.data, event=event.kind, id=id)
                     await asyncio.sleep(_INTERVAL_S - asyncio.get_running_loop().time() % _INTERVAL_S)
                     batch = await self._after(source, job, batch)
+                    await check_again(request)
         except (ConnectionError, TimeoutError, JobrunnerError) as error:
             logger.debug("event stream closed: %s", error)  # The client is gone or will reconnect.
         finally:

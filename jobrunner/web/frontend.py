@@ -23,7 +23,7 @@ from jobrunner.rpc.address import join_address
 from jobrunner.rpc.listener import Listener
 from jobrunner.rpc.server import bind, http_logger
 from jobrunner.spec.settings import WebSection
-from jobrunner.web.authorization import READS, Authorizer, Caller, WebRole
+from jobrunner.web.authorization import AUTHORIZER, READS, Authorizer, Caller, WebRole
 from jobrunner.web.login import LOGIN, TICKETS, Login
 from jobrunner.web.static_files import StaticFile, read_static_files
 
@@ -97,6 +97,7 @@ class FrontEnd:
             return refuse(401, error)
         if caller.role is WebRole.NONE:
             return refuse(401, Denied("sign in, or send a token: see `jobrunner ui` and `jobrunner token create`"))
+        request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:
             on_authenticated(request)
         if path == TICKETS and request.method == "POST":

@@ -10,6 +10,7 @@ a local output path is shared with other hosts. If a worker cannot use a path, t
 """
 
 import asyncio
+import json
 import random
 import re
 import subprocess
@@ -40,6 +41,8 @@ PATH = "/submit"
 _SUBMIT_S = 120.0  # Listing a large input can be slow.
 _TRIES = 3
 _WRONG_WORKER = 409  # The request is invalid on this host but may be valid on another.
+# Every local user can read a command line, so the arguments, which may hold secrets, arrive on standard input.
+_SUBMIT_PROGRAM = "import json, sys; sys.argv[1:] = json.load(sys.stdin); from jobrunner.cli import main; main()"
 _ERROR = re.compile(r"^jobrunner: (.*)$", re.MULTILINE)
 
 JobText = Annotated[
@@ -152,13 +155,17 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         token, settings = Path(directory, "token"), Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
         settings.write_text(dump_toml(config.settings))
-        command = [sys.executable, "-P", "-m", "jobrunner", "submit", *arguments]
-        command += [f"--cluster={','.join(masters)}", f"--token-file={token}", f"--config={settings}"]
+        arguments += [f"--cluster={','.join(masters)}", f"--token-file={token}", f"--config={settings}"]
         if is_local(body.output) and not all(is_loopback(split_address(address)[0]) for address in masters):
-            command.append("--require-shared-output")
+            arguments.append("--require-shared-output")
         try:
             done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_SUBMIT_S, check=False
+                [sys.executable, "-P", "-c", _SUBMIT_PROGRAM],
+                input=json.dumps(["submit", *arguments]),
+                capture_output=True,
+                text=True,
+                timeout=_SUBMIT_S,
+                check=False,
             )
         except subprocess.TimeoutExpired:
             return 503, f"the job was not planned within {_SUBMIT_S:g} s"

@@ -44,6 +44,7 @@ from jobrunner.master.service.handlers import Requests, piggyback_data, relay_ch
 from jobrunner.master.service.integrations import send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
+from jobrunner.master.service.sanitizing import sanitized
 from jobrunner.master.service.validation import kills_of_invalid_jobs
 from jobrunner.master.state.commands import (
     LEVEL,
@@ -490,7 +491,8 @@ class MasterServer:
 
     def _entry(self, command: AnyCommand) -> bytes:
         controller = self.leading()
-        return encode_entry(CommandEntry(min(LEVEL, self.state.level), self.wall_ms(), controller.epoch, command))
+        level = min(LEVEL, self.state.level)
+        return encode_entry(CommandEntry(level, self.wall_ms(), controller.epoch, sanitized(command)))
 
     def _begin(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
         return begin(message, lambda command, done: self._driver.submit(self._entry(command), done), respond)

@@ -49,6 +49,7 @@ from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import LazyHandler, WebLoader
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.runtime import ipc
+from jobrunner.secret_masking import mask_values, sanitize, secret_values
 from jobrunner.shuffle.files.blocks import delete_blocks, scan_blocks
 from jobrunner.storage.urls import is_local
 from jobrunner.worker.core import actions
@@ -513,11 +514,24 @@ class Agent:
     def warn(self, text: str) -> None:
         logger.warning("%s", text)
 
+    def without_secrets(self, failed: Failed) -> Failed:
+        """Mask the job's secret parameters, this worker's secret variables and the cluster token in a failure.
+
+        The leader sanitizes the failure too, but does not know these values. Escapes make a text longer, so they are
+        added here, before the report is fitted into a frame.
+        """
+        plan = self._artifacts.plan_of(failed.attempt.job)
+        values = secret_values(plan.params if plan else {}, os.environ, {"token": self.config.cluster_token})
+        texts = {}
+        for field in ("message", "traceback", "tail", "record"):
+            texts[field] = sanitize(mask_values(getattr(failed, field), values))
+        return msgspec.structs.replace(failed, **texts)
+
     def _log_traceback(self, slot: int, failed: Failed) -> None:
         log = self._pool.log(slot)
         if log is not None and failed.traceback:
             with contextlib.suppress(OSError):
-                log.traceback(failed.traceback)
+                log.traceback(self.without_secrets(failed).traceback)
 
     def _keep_for_replay(self, start: Start | None) -> None:
         plan = self._artifacts.cached_plan(start.plan) if start is not None and start.kind in USER_KINDS else None

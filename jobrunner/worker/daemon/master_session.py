@@ -50,7 +50,6 @@ from jobrunner.worker.resources import tree_bytes
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
-_LEAVE_S_MIN = 1.0
 _CLEAN_UP_POLL_S = 1.0
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
@@ -67,6 +66,10 @@ class SessionOwner(Protocol):
 
     def on_session_begun(self) -> None:
         """Apply the instructions that arrived before the registration response."""
+        ...
+
+    def without_secrets(self, failed: Failed) -> Failed:
+        """Mask the secrets that only a worker knows."""
         ...
 
     async def wait_for_slots(self) -> None:
@@ -107,6 +110,7 @@ class MasterSession:
         self._hello = hello
         # A report must fit in a frame and a log entry. A larger one would be rejected and retried forever.
         self._bytes_max = min(settings.limits.frame_bytes_max, settings.raft.bulk_bytes_max) // 2
+        self._leave_s = settings.probe_timeout_s / 3  # Two round trips, since the connection is open.
         self._heartbeat_s = settings.session.heartbeat_ms / 1000
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
@@ -233,7 +237,7 @@ class MasterSession:
             reader, lost, kind = self._lost[0]
             await self._call(ReportLostOutput(self._core.session, reader, lost, kind), Ack)
             self._lost.popleft()
-        reports = self._prefix_that_fits(self._core.reports(_REPORT_COUNT_MAX))
+        reports = self._prefix_that_fits([self._masked(one) for one in self._core.reports(_REPORT_COUNT_MAX)])
         if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(self._shorten_tail(reports[0]))]
         if reports:
@@ -247,9 +251,7 @@ class MasterSession:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
         if self._core.session and self._core.has_unfinished:
             with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
-                await self._masters.call(
-                    LeaveCluster(self._core.session), deadline_s=max(_LEAVE_S_MIN, self._heartbeat_s)
-                )
+                await self._masters.call(LeaveCluster(self._core.session), deadline_s=self._leave_s)
 
     async def clean_up_late(self, plan: JobPlan) -> None:
         """Repeat the cleanup of a finished job, because an attempt may have written files after the first one."""
@@ -272,6 +274,9 @@ class MasterSession:
             await asyncio.to_thread(lambda: committer_for(plan).clean_up())
         except (JobrunnerError, OSError) as error:
             logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)
+
+    def _masked(self, report: Ended) -> Ended:
+        return self._owner.without_secrets(report) if isinstance(report, Failed) else report
 
     def _shorten_tail(self, report: Ended) -> Ended:
         """Truncate a failed attempt's log tail so that the report fits, regardless of attempt.tail_bytes_max."""

@@ -33,6 +33,7 @@ from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, Map
 from jobrunner.runtime import ipc
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan
 from jobrunner.runtime.user_code import describe_failure, original_error
+from jobrunner.secret_masking import sanitize
 from jobrunner.shuffle.files.blocks import block_path, read_index
 from jobrunner.shuffle.files.runs import FileRun
 from jobrunner.shuffle.kernels.columns import plain_columns
@@ -237,7 +238,8 @@ def _measured(report: Ended, run_us: int) -> Ended:
 def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Failed:
     failure = describe_failure(error)
     if not failure.traceback and not isinstance(original_error(error), JobrunnerError | OSError):
-        traceback.print_exception(error)  # Possibly a bug in jobrunner, so record it in the attempt's log.
+        # Possibly a bug in jobrunner, so record it in the attempt's log.
+        print(sanitize("".join(traceback.format_exception(error))), end="", file=sys.stderr)
     start = run.start
     return Failed(
         start.attempt, start.token, failure.cause, failure.message, traceback=failure.traceback,

@@ -1,12 +1,14 @@
 """Roles on a real cluster: viewers are read-only, and submitters can kill only their own jobs."""
 
+import http.client
 import re
 import time
 import uuid
+from contextlib import closing
 
 import pytest
 
-from jobrunner.web.authorization import Grant, GrantKind, Signer, WebRole
+from jobrunner.web.authorization import Grant, GrantKind, Signer, WebRole, generation_key
 from jobrunner.web.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
 
@@ -42,3 +44,35 @@ def test_personal_token_cannot_submit_for_another_user(cluster: WebCluster, role
     body = {"id": str(uuid.uuid4()), "target": "known_jobs:nothing", "output": "/nowhere", "user": "bob"}
     status, problem, _ = cluster.ask("jobs", body, token=token(cluster, role))
     assert status == 403 and "found bob, allowed: ann" in problem["detail"]
+
+
+def test_secrets_reach_neither_a_command_line_nor_a_viewer(cluster: WebCluster) -> None:
+    source = cluster.directory / "revealing.txt"
+    source.write_text("made-up-signature\n")
+    body = {"id": str(uuid.uuid4()), "target": "revealing:job", "params": {"db_password": "made-up-password"},
+            "input": [str(source)], "output": str(cluster.directory / "revealing-out")}  # fmt: skip
+    job = cluster.ask("jobs", body)[1]["id"]
+    cluster.cluster.client.job(job).ended(60)
+    viewer = token(cluster, WebRole.VIEW)
+    error = cluster.ask(f"jobs/{job}?fresh=true", token=viewer)[1]["error"]
+    assert "*** \\x1b[7m at https://store/a?sig=***" in error["message"]
+    [attempt] = [one for one in cluster.cluster.client.job(job).attempts(failed_only=True) if one.traceback]
+    assert attempt.tail == "using ***\n"
+    log = cluster.ask(f"jobs/{job}/attempts/map/0/{attempt.attempt.attempt}/log?stream=traceback", token=viewer)[1]
+    assert b"sig=***" in log and b"made-up" not in log
+    assert "made-up" not in (cluster.directory / "revealing.seen").read_text()
+
+
+@pytest.mark.parametrize("kind", list(GrantKind))
+def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebCluster, kind: GrantKind) -> None:
+    user = f"leaver-{kind}"
+    signed = Signer(cluster.described.token).sign(Grant(kind, WebRole.VIEW, user, 0, int(time.time()) + 600))
+    headers = {"Authorization": f"Bearer {signed}"}
+    if kind is GrantKind.COOKIE:
+        headers = {"Cookie": f"jobrunner-{cluster.described.cluster_id[:8]}={signed}"}
+    with closing(http.client.HTTPConnection(cluster.addresses[1], timeout=60)) as connection:
+        connection.request("GET", "/api/v1/events", headers=headers)
+        stream = connection.getresponse()
+        assert stream.status == 200
+        cluster.cluster.client.kv.put(generation_key(user), "revoked")
+        assert b"reset" in stream.read()  # It returns only at the end of the stream.

@@ -90,3 +90,23 @@ def test_broken_stdout_pipe_is_not_failure(unread: TextIO, monkeypatch: pytest.M
     print_outcome("committed")
     print_outcome("committed")
     unread.close()
+
+
+def test_controls_are_escaped_on_a_terminal_but_not_in_a_pipe() -> None:
+    code = """if True:
+        import sys
+        from jobrunner.cli.stdio import guard_streams, users_own_output
+        guard_streams()
+        print("a\\x1b[7m", flush=True)
+        for byte in b"\\xc2\\x9b\\n":
+            sys.stdout.buffer.write(bytes([byte]))
+            sys.stdout.buffer.flush()
+        with users_own_output():
+            print("\\x1b[1m")
+    """
+    command = [sys.executable, "-c", code]
+    assert subprocess.check_output(command) == b"a\x1b[7m\n\xc2\x9b\n\x1b[1m\n"
+    ours, theirs = os.openpty()
+    with open(ours, "rb") as terminal, open(theirs, "wb") as child:
+        subprocess.run(command, stdout=child, check=True)
+        assert [terminal.readline().strip() for _ in range(3)] == [rb"a\x1b[7m", rb"\u009b", b"\x1b[1m"]

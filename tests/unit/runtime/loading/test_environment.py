@@ -2,15 +2,18 @@
 
 import os
 import sys
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
 
 from jobrunner import Job
 from jobrunner.api.shipping.side_files import read_requirements
+from jobrunner.cluster.ray.placement import check_section
 from jobrunner.errors import SpecError
 from jobrunner.planner.code_bundle import Requirements
 from jobrunner.runtime.loading import environment
+from jobrunner.spec.settings import RaySection
 
 
 def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,6 +35,7 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
         ("none.txt", r"none\.txt cannot be read: No such file"),
         (["-e ."], r"found '-e \.', allowed: .* built packages"),
         (["./x.whl"], r"found '\./x\.whl'"),
+        (["jobrunner[s3]"], "the libraries of those extras"),
         (["-r loop.txt"], "levels of -r includes"),
     ],
 )
@@ -43,6 +47,15 @@ def test_requirements_that_cannot_be_installed_are_rejected(
     (tmp_path / "loop.txt").write_text("-r loop.txt")
     with pytest.raises(SpecError, match=line):
         read_requirements(Job(map=str.split, requirements=lines))
+
+
+def test_jobrunner_is_never_installed_by_name(tmp_path: Path) -> None:
+    """Neither as a requirement, nor as a requirement's dependency on a worker that runs from PYTHONPATH."""
+    assert read_requirements(Job(map=str.split, requirements=["jobrunner>=0", "a"])).text == "a"
+    version = environment._declare_jobrunner(tmp_path, [])
+    assert [one.version for one in distributions(name="jobrunner", path=[str(tmp_path)])] == [version]
+    with pytest.raises(SpecError, match="unrelated project"):
+        check_section(RaySection(runtime_env='{"pip": {"packages": ["a", "jobrunner[ray]"]}}'))
 
 
 def test_environment_is_created_once_and_shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

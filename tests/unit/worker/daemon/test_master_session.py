@@ -64,7 +64,7 @@ def test_long_log_tail_is_truncated_in_report(letter: str) -> None:
 
     async def main() -> None:
         masters: Any = Masters(Reported([Verdict.ACCEPTED]))
-        nobody: Any = SimpleNamespace(perform=lambda actions: None)
+        nobody: Any = SimpleNamespace(perform=lambda actions: None, without_secrets=lambda failed: failed)
         settings = Settings(limits=LimitsSection(frame_bytes_max=FRAME))
         await MasterSession(nobody, core, masters, nobody, settings)._report()
         assert masters.received[0].items[0].tail.endswith(letter * 5_000 + "end")

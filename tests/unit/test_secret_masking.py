@@ -1,8 +1,8 @@
-"""Redaction of secrets from the job parameters and command line that `status` displays."""
+"""Redaction of secrets from the parameters, command lines and errors that `status` displays."""
 
 import pytest
 
-from jobrunner.api.secret_masking import (
+from jobrunner.secret_masking import (
     COMMAND_CHARS_MAX,
     HIDDEN,
     PARAMS_MAX,
@@ -10,7 +10,10 @@ from jobrunner.api.secret_masking import (
     mask_command,
     mask_params,
     mask_value,
+    mask_values,
     program_command,
+    sanitize,
+    secret_values,
 )
 
 SECRET = "hunter2"
@@ -88,3 +91,59 @@ def test_stored_values_are_truncated(text: str) -> None:
     shown = mask_params(params)
     assert len(shown) <= PARAMS_MAX + 1 and all(len(value) <= VALUE_CHARS_MAX for value in shown.values())
     assert len(mask_command(words)) <= COMMAND_CHARS_MAX
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["-cmdenv", f"DB_PASSWORD=x;{SECRET}"], ["-cmdenv", f"TOKEN=a b=c,{SECRET}"], [f"-Dfs.s3a.secret.key=a {SECRET}"],
+     ["-mapper", f"load --password {SECRET}"], ["-mapper", f"load --password='a {SECRET}'"], ["-password", SECRET],
+     ["-mapper", f"curl -u ann:{SECRET} host"], ["-u", f"ann:{SECRET}"], ["--", "--db-token", SECRET]],
+)  # fmt: skip
+def test_secrets_of_other_programs_are_masked(words: list[str]) -> None:
+    assert SECRET not in mask_command(["jobrunner", "streaming", *words])
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("at http://h/day=1/a?X-Amz-Signature=hunter2&n=1", "at http://h/day=1/a?X-Amz-Signature=***&n=1"),
+        ("failed with url: /a?code=hunter2 (refused)", "failed with url: /a?code=*** (refused)"),
+        ("cannot reach postgres://ann:a@hunter2@db/x", "cannot reach postgres://ann:***@db/x"),
+        ("mapper `false --password=x;hunter2` failed", "mapper `false --password=***` failed"),
+        ("Command '['load', '--password', 'a hunter2']' failed", "Command '['load', '--password', '***']' failed"),
+        ("load '--password=a hunter2' now", "load '--password=***' now"),
+        ("{'Authorization': 'Basic hunter2', 'n': 1}", "{'Authorization': '***', 'n': 1}"),
+        ("Authorization: Bearer hunter2\nnext", "Authorization: ***\nnext"),
+        (r'"{\"api_key\": \"hunter2\"}"', r'"{\"api_key\": \"***\"}"'),
+        ('    connect(password="a \\" hunter2")', '    connect(password="***")'),
+        ("Server=a;Pwd=hunter2;Database=b", "Server=a;Pwd=***;Database=b"),
+        ("-----BEGIN PRIVATE KEY-----\nhunter2\n-----END", "***-----END"),
+        ("denied for ghp_16C7e42F292c6912E7710c838347Ae178B4a.", "denied for ***."),
+        ("a\x1b[7m\x9b\rb\r\n\tc", "a\\x1b[7m\\u009b\\x0db\r\n\tc"),
+    ],
+)  # fmt: skip
+def test_free_text_loses_only_its_secrets_and_controls(text: str, shown: str) -> None:
+    assert sanitize(text) == shown == sanitize(shown)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["KeyError: 'day'", "    sorted(rows, key=len)", "    token = words.pop()", "    if token == 'a':", "max_tokens=100",
+     "TokenError: EOF in multi-line statement", "key 'a': found 1, allowed: text", "--token-file /etc/token",
+     "see https://example.com/a?page=2 for code=404", "j-06f0/map/1: 9e107d9d372bb6826bd81d3542a419d6"],
+)  # fmt: skip
+def test_ordinary_errors_stay_readable(text: str) -> None:
+    assert sanitize(text) == text
+
+
+@pytest.mark.parametrize(
+    "unit", ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,", "-"]
+)
+def test_sanitizing_takes_linear_time(unit: str) -> None:
+    """It runs on the leader's event loop. With quadratic time, these would run into the timeout of the tests."""
+    assert sanitize(unit * 300_000)
+
+
+def test_known_secrets_are_masked_wherever_they_occur() -> None:
+    values = secret_values({"db_password": "a\\hunter2", "key": "customer", "token": "1"}, {"PWD": "/home/ann"})
+    assert mask_values("customer 1 in /home/ann: 'a\\\\hunter2'", values) == "customer 1 in /home/ann: '***'"

@@ -1,0 +1,88 @@
+"""The one place where free text enters the replicated state: the leader passes every command through `sanitized`.
+
+Status, history, notifications, backups and the web UI all derive from that state, so none of them can show a secret
+that is masked here, or a terminal control. Names that identify something, such as an output or a lock, stay exact.
+"""
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from jobrunner.master.state import commands
+from jobrunner.master.state.commands import AnyCommand
+from jobrunner.protocol.client import SubmitJob
+from jobrunner.protocol.values import WARNING_PREFIX
+from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Ended, Failed, MapDone, OutputDone
+from jobrunner.secret_masking import sanitize
+from jobrunner.terminal import escape_controls
+
+_Counted = TypeVar("_Counted", bound=MapDone | OutputDone | BlockOffer)
+
+
+def sanitized(command: AnyCommand) -> AnyCommand:
+    """Return a command with its secrets masked and its control characters escaped."""
+    match command:
+        case commands.EndAttempts():
+            return replace(command, items=[_result(item) for item in command.items])
+        case commands.Offer():
+            return replace(command, blocks=[_warnings(block) for block in command.blocks])
+        case commands.Submit():
+            return replace(command, job=_job(command.job))
+        case (
+            commands.Kill()
+            | commands.DropAttempts()
+            | commands.DrainWorkers()
+            | commands.EndSession()
+            | commands.EndClient()
+            | commands.TakeLock()
+            | commands.StopMaster()
+        ):
+            return replace(command, reason=sanitize(command.reason))
+        case commands.RecordEvent():
+            return replace(command, cause=sanitize(command.cause))
+        case commands.RecordNotification():
+            return replace(command, problem=sanitize(command.problem))
+        case commands.RecordExternalLock():
+            responses = [replace(one, detail=sanitize(one.detail)) for one in command.responses]
+            return replace(command, responses=responses)
+    return command
+
+
+def _job(job: SubmitJob) -> SubmitJob:
+    """The submitter has masked the command and the parameters word by word, which keeps their quoting intact."""
+    if job.labels:
+        job = replace(job, labels={stage: sanitize(label) for stage, label in job.labels.items()})
+    return replace(
+        job,
+        name=sanitize(job.name),
+        command=escape_controls(job.command),
+        params={name: escape_controls(value) for name, value in job.params.items()},
+        sources=tuple(map(sanitize, job.sources)),
+    )
+
+
+def _result(item: Ended) -> Ended:
+    if isinstance(item, CommitTaskDone):
+        return replace(item, detail=sanitize(item.detail))
+    if not isinstance(item, Failed):
+        return _warnings(item)
+    if item.position is not None:
+        item = replace(item, position=replace(item.position, url=sanitize(item.position.url)))
+    return replace(
+        item,
+        message=sanitize(item.message),
+        traceback=sanitize(item.traceback),
+        tail=sanitize(item.tail),
+        record=sanitize(item.record),
+        denials=tuple(replace(one, reason=sanitize(one.reason)) for one in item.denials),
+    )
+
+
+def _warnings(item: _Counted) -> _Counted:
+    """Sanitize the counters whose names are warnings."""
+    if not any(name.startswith(WARNING_PREFIX) for name in item.counters):
+        return item
+    counters = {}
+    for name, count in item.counters.items():
+        counters[sanitize(name) if name.startswith(WARNING_PREFIX) else name] = count
+    return replace(item, counters=counters)
