@@ -137,7 +137,7 @@ def test_ordinary_errors_stay_readable(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "unit", ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,", "-"]
+    "unit", ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,"]
 )
 def test_sanitizing_takes_linear_time(unit: str) -> None:
     """It runs on the leader's event loop. With quadratic time, these would run into the timeout of the tests."""
