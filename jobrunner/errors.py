@@ -27,6 +27,8 @@ Errors carry fields. An error is sent to another process as its class name and f
 
 from typing import Any, ClassVar
 
+from jobrunner.terminal import escape_controls
+
 RESTART_STATUS = 75  # Exit status of a worker that must be restarted.
 
 
@@ -43,7 +45,7 @@ class JobrunnerError(Exception):
             setattr(self, name, value)
 
     def __str__(self) -> str:
-        return self.message
+        return escape_controls(self.message)  # It may quote a stranger's file, and Python prints it as it is.
 
 
 class SpecError(JobrunnerError):

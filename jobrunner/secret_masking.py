@@ -92,14 +92,19 @@ def program_command(arguments: Sequence[str]) -> str:
 
 def sanitize(text: str) -> str:
     """Return free text, such as an error, with its recognizable secrets masked and its control characters escaped."""
+    return escape_controls(mask_text(text))
+
+
+def mask_text(text: str) -> str:
+    """Mask the recognizable secrets in free text."""
     text = _URL.sub(lambda match: shown_url(f"://{match[0]}").removeprefix("://"), text)
     text = _KNOWN_FORMS.sub(HIDDEN, text)
-    return escape_controls(_mask_named(text, _is_sure_name))
+    return _mask_named(text, _is_sure_name)
 
 
-def secret_values(*sources: Mapping[str, str]) -> list[str]:
+def secret_values(*sources: Mapping[str, object]) -> list[str]:
     """Return the secrets among parameters or environment variables, longest first, for `mask_values`."""
-    values = {value for source in sources for name, value in source.items() if _is_sure_name(name)}
+    values = {str(value) for source in sources for name, value in source.items() if _is_sure_name(name)}
     values -= {source.get("PWD", "") for source in sources}  # The shell's working directory.
     return sorted((value for value in values if len(value) >= _VALUE_CHARS_MIN), key=len, reverse=True)
 

@@ -35,6 +35,7 @@ from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.reuse_counters import reuse_lines
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import compression_of
+from jobrunner.terminal import escape_controls
 
 logger = logging.getLogger(__name__)
 
@@ -358,7 +359,7 @@ def failure_notes(status: JobStatus) -> list[str]:
     error = status.error
     if error is None:
         return []
-    notes = [f"the record was {error.record}"] if error.record else []
+    notes = [f"the record was {escape_controls(error.record)}"] if error.record else []
     if error.message.startswith("bdb.BdbQuit"):
         notes.append("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
     stages = (stage for stage in status.stages if stage.label and f"/{stage.name}/" in (error.task or ""))

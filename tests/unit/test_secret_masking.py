@@ -2,6 +2,7 @@
 
 import pytest
 
+from jobrunner.errors import SpecError
 from jobrunner.secret_masking import (
     COMMAND_CHARS_MAX,
     HIDDEN,
@@ -128,7 +129,8 @@ def test_free_text_loses_only_its_secrets_and_controls(text: str, shown: str) ->
 
 @pytest.mark.parametrize(
     "text",
-    ["KeyError: 'day'", "    sorted(rows, key=len)", "    token = words.pop()", "    if token == 'a':", "max_tokens=100",
+    ["KeyError: 'day'", "    sorted(rows, key=len)", "    token = words.pop()", "    if token == 'a':",
+     "max_tokens=100",
      "TokenError: EOF in multi-line statement", "key 'a': found 1, allowed: text", "--token-file /etc/token",
      "see https://example.com/a?page=2 for code=404", "j-06f0/map/1: 9e107d9d372bb6826bd81d3542a419d6"],
 )  # fmt: skip
@@ -140,8 +142,12 @@ def test_ordinary_errors_stay_readable(text: str) -> None:
     "unit", ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,"]
 )
 def test_sanitizing_takes_linear_time(unit: str) -> None:
-    """It runs on the leader's event loop. With quadratic time, these would run into the timeout of the tests."""
+    """It runs on the leader's event loop. In quadratic time, these would exceed the timeout of the tests."""
     assert sanitize(unit * 300_000)
+
+
+def test_error_of_the_python_api_escapes_controls() -> None:
+    assert str(SpecError("input: no file a\x1b[7m")) == "input: no file a\\x1b[7m"
 
 
 def test_known_secrets_are_masked_wherever_they_occur() -> None:

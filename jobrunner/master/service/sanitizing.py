@@ -13,7 +13,7 @@ from jobrunner.master.state.commands import AnyCommand
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import WARNING_PREFIX
 from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Ended, Failed, MapDone, OutputDone
-from jobrunner.secret_masking import sanitize
+from jobrunner.secret_masking import mask_text, sanitize
 from jobrunner.terminal import escape_controls
 
 _Counted = TypeVar("_Counted", bound=MapDone | OutputDone | BlockOffer)
@@ -73,7 +73,7 @@ def _result(item: Ended) -> Ended:
         message=sanitize(item.message),
         traceback=sanitize(item.traceback),
         tail=sanitize(item.tail),
-        record=sanitize(item.record),
+        record=mask_text(item.record),  # It is data, so it is escaped only for display.
         denials=tuple(replace(one, reason=sanitize(one.reason)) for one in item.denials),
     )
 

@@ -522,10 +522,13 @@ class Agent:
         """
         plan = self._artifacts.plan_of(failed.attempt.job)
         values = secret_values(plan.params if plan else {}, os.environ, {"token": self.config.cluster_token})
-        texts = {}
-        for field in ("message", "traceback", "tail", "record"):
-            texts[field] = sanitize(mask_values(getattr(failed, field), values))
-        return msgspec.structs.replace(failed, **texts)
+        return msgspec.structs.replace(
+            failed,
+            message=sanitize(mask_values(failed.message, values)),
+            traceback=sanitize(mask_values(failed.traceback, values)),
+            tail=sanitize(mask_values(failed.tail, values)),
+            record=mask_values(failed.record, values),
+        )
 
     def _log_traceback(self, slot: int, failed: Failed) -> None:
         log = self._pool.log(slot)
