@@ -81,6 +81,12 @@ def test_recorded_server_must_be_configured_unless_the_record_is_private(
     assert trusted_address(address, str(record)) == address
 
 
+def test_recorded_server_is_accepted_once_the_user_has_named_it() -> None:
+    """A job finds the leftovers of earlier ones, and its own result, through the table's directory."""
+    address = jr.Iceberg(catalog="http://named.invalid").address("shop.sales")
+    assert trusted_address(address, "s3://lake/shop/sales/address.json") == address
+
+
 def test_configuration_in_a_shared_working_directory_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -161,6 +161,7 @@ class Project:
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
     made = Project(tmp_path.resolve())
     monkeypatch.chdir(made.home)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(made.home / ".config"))  # For the key of a checkpoint.
     monkeypatch.syspath_prepend(made.home)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # Edits within one second would hit the cached bytecode.
     yield made

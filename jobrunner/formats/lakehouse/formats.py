@@ -210,8 +210,9 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
             return found
         require_library("iceberg")
         from jobrunner.formats.lakehouse.iceberg_catalog import catalog_properties
+        from jobrunner.formats.lakehouse.iceberg_trust import trust
 
-        return Address("iceberg", url, catalog_properties(self.catalog))
+        return Address("iceberg", url, trust(catalog_properties(self.catalog)))
 
     def partition_fields(self) -> tuple[PartitionField, ...]:
         def parse(text: str) -> PartitionField:

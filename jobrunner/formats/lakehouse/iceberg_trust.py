@@ -6,6 +6,7 @@ pyiceberg imports the modules that the properties of a catalog or a table name, 
 import contextlib
 import os
 import sqlite3
+from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -21,6 +22,16 @@ from jobrunner.storage.urls import is_local, shown_url
 
 _LOCATING = ("name", "type", "uri", "warehouse")  # These properties find a catalog, and name no code.
 _LOCATION_PROVIDER = "write.py-location-provider.impl"
+_NAMED_MAX = 64
+
+_named: deque[dict[str, str]] = deque(maxlen=_NAMED_MAX)  # The catalogs that the user has named in this process.
+
+
+def trust(properties: dict[str, str]) -> dict[str, str]:
+    """Note a catalog that the user has named, so that this process also accepts it from a table's directory."""
+    if properties not in _named:
+        _named.append(properties)
+    return properties
 
 
 def trusted_config() -> Config:
@@ -34,6 +45,8 @@ def trusted_config() -> Config:
 
 def trusted_catalog(address: Address, record_url: str) -> dict[str, str]:
     """Return the properties of a recorded catalog that are safe to use. Raises SpecError if it must not be opened."""
+    if address.catalog in _named:
+        return address.catalog
     properties = {key: value for key, value in address.catalog.items() if key in _LOCATING}
     name = properties.setdefault("name", "default")
     uri = properties.get("uri", "")
