@@ -24,6 +24,7 @@ import aiohttp
 import msgspec
 
 from jobrunner.errors import SpecError, Unavailable, Unknown
+from jobrunner.hash_seed import environment_with_hash_seed
 from jobrunner.host import is_loopback
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.client import ClusterInfo, GetCluster
@@ -162,6 +163,7 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
             done = subprocess.run(
                 [sys.executable, "-P", "-c", _SUBMIT_PROGRAM],
                 input=json.dumps(["submit", *arguments]),
+                env=environment_with_hash_seed(),
                 capture_output=True,
                 text=True,
                 timeout=_SUBMIT_S,
