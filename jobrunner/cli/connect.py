@@ -83,15 +83,20 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
 
 
 def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> "Client":
-    """Return a client for the cluster, with settings from `config` or else the cluster directory."""
+    """Return a client for the cluster, with its `client_settings`."""
     from jobrunner.api.client import Client
 
     located = locate(where)
-    file = config
-    if file is None and located.directory and (located.directory / "cluster.toml").is_file():
-        file = located.directory / "cluster.toml"
-    settings = settings_of(where, config=file, sets=sets)
+    settings = client_settings(where, config=config, sets=sets)
     return Client(located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings)
+
+
+def client_settings(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> Settings:
+    """Load settings from `config` or else the cluster directory. Raises SpecError."""
+    directory = locate(where).directory
+    if config is None and directory and (directory / "cluster.toml").is_file():
+        config = directory / "cluster.toml"
+    return settings_of(where, config=config, sets=sets)
 
 
 def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:

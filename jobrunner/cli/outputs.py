@@ -9,14 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from jobrunner.cli.connect import ClusterOptions, locate, open_client
+from jobrunner.cli.connect import ClusterOptions, client_settings, locate, open_client
 from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
 from jobrunner.errors import CommitRefused, CorruptData, SpecError, Unavailable
 
 if TYPE_CHECKING:
     from jobrunner.commit.recovery import Leftover
-
-_CONNECT_S = 3.0  # A stopped cluster must not delay `gc` for long.
 
 OutputArg = Annotated[str, typer.Argument(metavar="OUTPUT", help="Output directory or URL.", show_default=False)]
 
@@ -144,8 +142,10 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
     shared = checkpoint_store(canonical_url(checkpoint)) if checkpoint else None
     stores: list[Store] = [cache_store()]
     if _has_cluster(where):
+        # A stopped cluster must not delay `gc` for the whole of limits.connect_timeout_ms.
+        timeout_s = where.connect_timeout_s or client_settings(where).probe_timeout_s
         try:
-            with open_client(replace(where, connect_timeout_s=where.connect_timeout_s or _CONNECT_S)) as client:
+            with open_client(replace(where, connect_timeout_s=timeout_s)) as client:
                 stores += client.kept_work(user, "").stores
                 running = {job.id for job in client.jobs() if not job.cleaned_up}
         except Unavailable:
