@@ -101,8 +101,10 @@ def _test_release(store: ObjectStore, path: str) -> bool:
     try:
         sink.write(memoryview(b"probe"))
         sink.sync()
-        if store.head(path) is not None or not store.release(sink.staged):
+        if store.head(path) is not None:
             return False
+        with contextlib.suppress(FileNotFoundError):  # The request was repeated, or the server does not know it.
+            store.release(sink.staged)
         released = store.head(path)
         store.delete(path)
         with contextlib.suppress(OSError):

@@ -340,8 +340,13 @@ class _ManifestSink:
 
     def sync(self) -> None:
         self._sink.sync()
-        if self._sink.staged.source != self.staged.source:
+        if self._sink.staged.source == self.staged.source:
+            return
+        try:
             self._store.release(self._sink.staged)
+        except FileNotFoundError:  # If the request was repeated, the first one has consumed the source.
+            if self._store.head(self.staged.source) is None:
+                raise
 
     def close(self) -> None:
         self._sink.close()

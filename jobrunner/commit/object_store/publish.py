@@ -428,15 +428,19 @@ def _is_half_replaced(paths: StorePaths, store: ObjectStore) -> bool:
 
 def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
     """Restore the replaced output's _SUCCESS under a new version. Return False if the job was published instead."""
+    written: bytes | None = None
     for _ in range(_ROUNDS_MAX):
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
             return False
+        if current.data == written:  # The request was repeated, and the copy failed its condition.
+            return True
         if current.job is not None:
-            done = store.replace(paths.success, current.data + b"\n", current.version)
-        elif current.is_free:
-            old = _read_replaced_manifest(paths, store)
-            done = old is None or store.create(paths.success, old + b"\n")
+            written = current.data + b"\n"
+            done = store.replace(paths.success, written, current.version)
+        elif current.is_free and (old := _read_replaced_manifest(paths, store)) is not None:
+            written = old + b"\n"
+            done = store.create(paths.success, written)
         else:
             done = True
         if done:

@@ -195,6 +195,17 @@ class LostResponses(FakeStore):
         return result
 
 
+class RepeatedRequests(FakeStore):
+    """A store behind a gateway that sends every request twice, and passes on the second response."""
+
+    def _do(self, request: str, path: str, action: Callable[[], Any]) -> Any:
+        def twice() -> Any:
+            action()
+            return action()
+
+        return super()._do(request, path, action if request == "reserve" else twice)  # That would leak an upload.
+
+
 class StaleListings(FakeStore):
     """A store whose listings are frozen at the first listing of each prefix."""
 

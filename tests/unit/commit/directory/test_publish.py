@@ -1,15 +1,26 @@
 """Publication, retraction and cleanup by one process at a time, including each kind of refusal."""
 
 import errno
+import itertools
 import os
 from pathlib import Path
 
 import pytest
 
+from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, CorruptData, StageGone, StorageFailed
 from jobrunner.protocol.worker import Winners
-from tests.support.commit_fixtures import FaultyDisk, beside, contents, make_commit, prepare, run_attempt, run_job
+from tests.support.commit_fixtures import (
+    FaultyDisk,
+    beside,
+    contents,
+    make_commit,
+    prepare,
+    run_attempt,
+    run_job,
+    text_of,
+)
 
 
 @pytest.fixture
@@ -171,6 +182,43 @@ def test_retraction_after_successful_rename_reports_published(output: Path) -> N
         make_commit(output, disk=broken).publish(winners)
     assert make_commit(output).retract() == "published"
     assert set(contents(output)) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"}
+
+
+@pytest.mark.parametrize("number", [errno.ENOENT, errno.EEXIST, errno.ETIMEDOUT, errno.EIO])
+def test_rename_that_is_applied_but_answered_with_an_error(tmp_path: Path, number: int) -> None:
+    """NFS answers a rename that it was sent twice with one of the first two errors."""
+
+    class LostAnswer(PosixDisk):
+        def __init__(self, index: int) -> None:
+            self.remaining = index
+
+        def rename(self, source: str, target: str) -> None:
+            super().rename(source, target)
+            self.remaining -= 1
+            if self.remaining == -1:
+                raise OSError(number, os.strerror(number), source)
+
+    for index in itertools.count():
+        output = tmp_path / str(index) / "out"
+        run_job(make_commit(output, 1), 3)
+        old = contents(output)
+        winners = prepare(make_commit(output, 2, if_exists="replace"))
+        disk = LostAnswer(index)
+        commit = make_commit(output, 2, if_exists="replace", disk=disk)
+        outcome = "published"
+        try:
+            commit.publish(winners)
+        except CommitRefused:
+            outcome = commit.retract()
+        make_commit(output, 2).clean_up()
+        if outcome == "published":
+            assert contents(output)["part-00001.txt"] == text_of(commit, 1, 0, 101) and len(contents(output)) == 3
+        else:
+            assert contents(output) == old
+        assert beside(output) == []
+        if disk.remaining >= 0:
+            break
+    assert index > 5
 
 
 def test_publication_is_impossible_after_retraction(output: Path) -> None:
