@@ -1,4 +1,4 @@
-"""Real Hadoop from Maven Central, for the long tests and the benchmarks. The jars are kept in the user's cache."""
+"""Hadoop and other Java libraries from Maven Central, for long tests and benchmarks. They stay in the user's cache."""
 
 import fcntl
 import hashlib
@@ -23,14 +23,12 @@ def is_available() -> bool:
     return all(map(shutil.which, ("java", "javac", "mvn")))
 
 
-def class_path(*, alone: Sequence[str] = (), sources: Sequence[Path] = ()) -> str:
-    """Return a class path with Hadoop, the artifacts `alone` without their dependencies, and the compiled `sources`."""
-    dependencies = "".join(
-        "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version>{}</dependency>".format(
-            *artifact.split(":"), _NO_DEPENDENCIES if artifact in alone else ""
-        )
-        for artifact in (*CLIENT, *alone)
-    )
+def class_path(artifacts: Sequence[str] = CLIENT, *, alone: Sequence[str] = (), sources: Sequence[Path] = ()) -> str:
+    """Return a class path with `artifacts`, those `alone` without their dependencies, and the compiled `sources`.
+
+    An artifact is GROUP:NAME:VERSION, optionally followed by :CLASSIFIER.
+    """
+    dependencies = "".join(_dependency(artifact, is_alone=artifact in alone) for artifact in (*artifacts, *alone))
     project = (
         "<modelVersion>4.0.0</modelVersion><groupId>test</groupId><artifactId>test</artifactId><version>1</version>"
     )
@@ -41,6 +39,12 @@ def class_path(*, alone: Sequence[str] = (), sources: Sequence[Path] = ()) -> st
         return str(jars)
     texts = {source.name: source.read_text() for source in sources}
     return f"{_built('classes', texts, ['javac', '-nowarn', '-proc:none', '-cp', str(jars), *texts])}{os.pathsep}{jars}"
+
+
+def _dependency(artifact: str, *, is_alone: bool) -> str:
+    tags = zip(("groupId", "artifactId", "version", "classifier"), artifact.split(":"), strict=False)
+    coordinates = "".join(f"<{tag}>{value}</{tag}>" for tag, value in tags)
+    return f"<dependency>{coordinates}{_NO_DEPENDENCIES if is_alone else ''}</dependency>"
 
 
 def _built(name: str, files: dict[str, str], command: list[str]) -> Path:

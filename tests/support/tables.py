@@ -34,18 +34,18 @@ Row = dict[str, Any]
 _PROCESSES = multiprocessing.get_context("forkserver")
 _PROCESSES.set_forkserver_preload([
     __name__, "jobrunner.formats.lakehouse.delta_log", "jobrunner.formats.lakehouse.iceberg_catalog",
-    "jobrunner.formats.lakehouse.writer", "pyiceberg.catalog.sql", "s3fs",
+    "jobrunner.formats.lakehouse.writer", "pyiceberg.catalog.rest", "pyiceberg.catalog.sql", "s3fs",
 ])  # fmt: skip
 
 
 class Lake:
-    """The place for one table. `root` is a directory or an S3 URL, and an Iceberg catalog is always in `home`."""
+    """The place for one table. `root` is a directory or an S3 URL. An Iceberg catalog is at `uri` or in `home`."""
 
-    def __init__(self, kind: str, home: Path, root: str = "") -> None:
+    def __init__(self, kind: str, home: Path, root: str = "", *, uri: str = "", table: str = "sales") -> None:
         self.kind, self.root = kind, root or str(home / "lake")
-        self.name = f"{self.root}/sales" if kind == "delta" else "shop.sales"
-        self.location = self.name if kind == "delta" else f"{self.root}/shop/sales"
-        self.catalog = {"uri": f"sqlite:///{home}/catalog.db", "warehouse": self.root}
+        self.name = f"{self.root}/{table}" if kind == "delta" else f"shop.{table}"
+        self.location = self.name if kind == "delta" else f"{self.root}/shop/{table}"
+        self.catalog = {"uri": uri or f"sqlite:///{home}/catalog.db", "warehouse": self.root}
         self._jobs = 0
 
     def format(self, **options: Any) -> Any:
@@ -73,10 +73,10 @@ class Lake:
         return self.open_catalog().load_table(self.name)
 
     def open_catalog(self) -> Any:
-        from pyiceberg.catalog.sql import SqlCatalog
+        from pyiceberg.catalog import load_catalog
 
         options = {"py-io-impl": "pyiceberg.io.fsspec.FsspecFileIO"} if "://" in self.root else {}
-        return SqlCatalog("default", **self.catalog, **options)
+        return load_catalog("default", **self.catalog, **options)
 
     def _delta_options(self) -> dict[str, str]:
         return {"aws_allow_http": "true"} if "://" in self.root else {}
@@ -109,6 +109,14 @@ class Lake:
         assert [path for path in files if "/staging/" in path] == []
         manifests = "".join(directory.read(path).decode() for path in files if "/commits/" in path)
         assert [path for path in files if "/part-" in path and "j-0" in path and path not in manifests] == []
+
+    def orphaned_manifests(self) -> set[str]:
+        """Return the names of an Iceberg table's manifests and manifest lists that no snapshot uses."""
+        table = self.table()
+        used = {snapshot.manifest_list for snapshot in table.snapshots()}
+        used |= {one.manifest_path for snapshot in table.snapshots() for one in snapshot.manifests(table.io)}
+        stored = {os.path.basename(path) for path in self.files() if path.endswith(".avro")}
+        return stored - set(map(os.path.basename, used))
 
 
 def in_order(rows: Iterable[Row]) -> list[Row]:

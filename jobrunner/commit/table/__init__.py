@@ -4,7 +4,8 @@ TABLE/[data/]JOB/day=.../part-00000-TOKEN.parquet   the files of all attempts
 TABLE/_jobrunner/table/staging/JOB/SUBMITTED        the sentinel, with the table's address
                                    GATE             exists while the job may start a transaction
                                    COMMIT.json      the winners; written before the first transaction
-                                   runs/            a file for each cluster with this job id, and each open transaction
+                                   runs/            a file for each cluster with this job id
+                                   transactions/    a file for each state that a transaction has reached
                                    attempts/        claims, and the listings of partitioned files
 TABLE/_jobrunner/table/commits/JOB.json             the manifest of a committed job
 

@@ -168,7 +168,8 @@ class TableCommitter(OutputCommitter):
     def retract(self) -> Literal["withdrawn", "published"]:
         with self._unrefusable():
             self.prove_access()
-            return "published" if self._job.settle() == "committed" else "withdrawn"
+            outcome = self._job.settle(accepts_rejection=True)
+            return "published" if outcome == "committed" else "withdrawn"
 
     def clean_up(self) -> bool:
         with self._unrefusable():

@@ -10,13 +10,19 @@ error it loads the table and looks again, which is also how a successor continue
 Publishing writes before it reads, and so does aborting, so at least one of them sees the other. Either the publisher
 stops at the gate, or the abort fences it with a commit. A job that never reached its commit leaves the table untouched.
 
-A catalog that rejects all commits rejects the fence too. So a publisher also writes a file before each transaction, and
-deletes it if the transaction is definitely rejected. Without such a file, an abort has nothing to fence.
+No error proves that a request was not applied, or will not be: a gateway may have sent it twice. Only the mark does, so
+nothing that a transaction refers to is deleted before the table has one. A catalog that rejects all commits rejects the
+fence too. So each transaction records its state, which tells an abort what it may do without a fence:
+
+    ended      nothing can happen     the job fails, and its files are deleted
+    rejected   a copy may be applied  the job fails, and keeps its files
+    open       it may be applied      the outcome is unknown
 """
 
 import contextlib
 import os
 import random
+import re
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -45,9 +51,11 @@ from jobrunner.formats.lakehouse.table import (
     Address,
     DataFile,
     Layout,
+    Mark,
     Outcome,
     Snapshot,
     Target,
+    TransactionState,
     describe_error,
     table_errors,
 )
@@ -62,7 +70,7 @@ STAGING, COMMITS = f"{ROOT}/table/staging", f"{ROOT}/table/commits"
 _CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
 _BACKOFF_S, _BACKOFF_MAX_S = 0.02, 2.0
 _REQUESTS_MAX = 16
-_OPEN = ".open"  # The suffix of the file for a transaction that may take effect.
+_STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
 
 class TableRecord(msgspec.Struct, frozen=True):
@@ -106,6 +114,7 @@ class TableJob:
         self.staging, self.manifest_path = f"{STAGING}/{job}", f"{COMMITS}/{job}.json"
         self.sentinel, self.gate = f"{self.staging}/SUBMITTED", f"{self.staging}/GATE"
         self.record_path, self._runs = f"{self.staging}/COMMIT.json", f"{self.staging}/runs"
+        self._transactions = f"{self.staging}/transactions"
         self.data = f"data/{job}" if address.kind == "iceberg" else job
         # A host that has its own file at the path of a SQLite catalog would commit to that one.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
@@ -158,7 +167,7 @@ class TableJob:
         inspect = cache(lambda: self._inspect(target, record, manifest))
         run = f"{self._runs}/{min((winner.token for winner in record.winners), default=0)}"  # Tokens are claimed.
 
-        def commit(snapshot: Snapshot | None) -> None:
+        def commit(snapshot: Snapshot | None, mark: Mark) -> None:
             failpoint("table.publish.loaded")
             self._refuse_if_aborted()
             layout, files = inspect()
@@ -168,13 +177,13 @@ class TableJob:
                 version = snapshot.version if snapshot else None
                 self.directory.put(self.record_path, msgspec.json.encode(TableRecord(target, record, layout, version)))
             failpoint("table.publish.recorded")
-            with self._open_transaction():
+            with self._open_transaction(mark.transaction):
                 self._refuse_if_aborted()
                 failpoint("table.publish.before")
                 if snapshot is None:
-                    open_table(self.address).create(self.job, "committed", layout, self.directory.url, files)
+                    open_table(self.address).create(mark, layout, self.directory.url, files)
                 else:
-                    snapshot.commit(self.job, "committed", target.mode, files)
+                    snapshot.commit(mark, target.mode, files)
             failpoint("table.publish.after")
 
         if self._transact(commit, "committed") == "aborted":
@@ -183,15 +192,34 @@ class TableJob:
         self._write_manifest(self._manifest(stored.record) if stored else manifest)
 
     @contextlib.contextmanager
-    def _open_transaction(self) -> Iterator[None]:
-        """Record that a transaction may take effect at any time, until an error proves that it is over."""
-        self.directory.put(path := f"{self._runs}/{uuid.uuid4().hex}{_OPEN}", b"open")
+    def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
+        """Record that a transaction may take effect at any time, and then what an error tells about it."""
+        path = self._record_state(transaction, "open")
         try:
             yield
-        except Exception as error:
-            if isinstance(error, CommitRefused | SpecError) or open_table(self.address).ends_transaction(error):
-                self.directory.delete(path)
+        except (CommitRefused, SpecError):  # No request was sent.
+            self.directory.delete(path)
             raise
+        except Exception as error:
+            self._record_state(transaction, open_table(self.address).state_after(error))
+            raise
+
+    def _record_state(self, transaction: uuid.UUID, state: TransactionState) -> str:
+        path = f"{self._transactions}/{transaction}.{state}"
+        self.directory.put(path, state.encode())
+        return path
+
+    def _recorded_states(self) -> dict[uuid.UUID, str]:
+        """Return the last state of each transaction."""
+        states: dict[uuid.UUID, str] = {}
+        for path in self.directory.files(self._transactions):
+            match = _STATE_FILE.search(path)
+            if match is None:  # A temporary file.
+                continue
+            transaction = uuid.UUID(match["transaction"])
+            if states.get(transaction, "open") == "open":
+                states[transaction] = match["state"]
+        return states
 
     def _refuse_other_runs(self, run: str) -> None:
         """Let at most one of several clusters that run this job id proceed. Each writes before it reads."""
@@ -204,8 +232,7 @@ class TableJob:
     def _refuse_if_aborted(self) -> None:
         if not self.directory.exists(self.gate):
             if not self.directory.exists(self.sentinel):  # Cleanup has finished, and will not delete a late record.
-                self._delete([self.record_path, *self.directory.files(self._runs)])
-                self.directory.prune(self.staging)
+                self._delete_staging()
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
 
     def _manifest(self, record: CommitRecord) -> Manifest:
@@ -233,15 +260,19 @@ class TableJob:
         with ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX) as pool:
             return layout, list(pool.map(inspect, manifest.parts))
 
-    def _transact(self, commit: Callable[[Snapshot | None], None], outcome: Outcome) -> Outcome:
+    def _transact(self, commit: Callable[[Snapshot | None, Mark], None], outcome: Outcome) -> Outcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
         failures = conflicts = 0
         error: Exception | None = None
         tried: int | None = None
+        transactions: list[uuid.UUID] = []
         while True:
             try:
                 snapshot = open_table(self.address).load()
                 if snapshot is not None and (found := snapshot.outcome(self.job)):
+                    if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
+                        snapshot.delete_unapplied(self.job, transactions)
+                        self._delete_staging()
                     return found
                 version = snapshot.version if snapshot else None
                 if isinstance(error, JobrunnerError):  # A refusal stands unless another process has decided the job.
@@ -249,7 +280,8 @@ class TableJob:
                 if error is not None and version != tried and conflicts < _CONFLICTS_MAX:
                     failures, conflicts = failures - 1, conflicts + 1
                 tried = version
-                commit(snapshot)
+                transactions.append(uuid.uuid4())
+                commit(snapshot, Mark(self.job, outcome, transactions[-1]))
                 return outcome
             except StorageFailed:
                 raise
@@ -267,8 +299,11 @@ class TableJob:
 
     # --- aborting and cleaning up ---
 
-    def settle(self) -> Outcome:
-        """Make the job's outcome final: abort it, unless it is committed. Raises CommitRefused if it stays unknown."""
+    def settle(self, *, accepts_rejection: bool = False) -> Outcome:
+        """Make the job's outcome final: abort it, unless it is committed. Raises CommitRefused if it stays unknown.
+
+        With `accepts_rejection`, a job whose transactions were all rejected counts as aborted even without a fence.
+        """
         self.directory.delete(self.gate)
         failpoint("table.abort.closed")
         # In this order, because cleanup writes the manifest before it deletes the record.
@@ -278,16 +313,24 @@ class TableJob:
         if stored is None or not self.directory.exists(self.sentinel):  # No transaction can be under way.
             return "committed" if self.directory.exists(self.manifest_path) else "aborted"
 
-        def fence(snapshot: Snapshot | None) -> None:
+        def fence(snapshot: Snapshot | None, mark: Mark) -> None:
             self.prove_access()
+            found_id = snapshot.table_id if snapshot else ""
+            if stored.layout.table_id not in ("", found_id):  # Under another name, the table may have the job's files.
+                raise SpecError(
+                    f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
+                    f"if it is gone, delete {self.data} and {self.staging} in {shown_url(self.directory.url)}"
+                )
+            self._record_state(mark.transaction, "ended")  # It adds no data files, so it needs no fence itself.
             failpoint("table.abort.before")
-            if snapshot is not None:
-                snapshot.commit(self.job, "aborted", "append", [])
-            elif not stored.layout.table_id:  # Only the table's existence stops a publisher that creates it.
-                open_table(self.address).create(self.job, "aborted", stored.layout, self.directory.url, [])
+            if snapshot is None:  # Only the table's existence stops a publisher that creates it.
+                open_table(self.address).create(mark, stored.layout, self.directory.url, [])
+            else:
+                snapshot.commit(mark, "append", [])
 
         # In this order, because the cleanup after a commit deletes these files too.
-        needs_fence = any(path.endswith(_OPEN) for path in self.directory.files(self._runs))
+        states = set(self._recorded_states().values())
+        needs_fence = "open" in states or ("rejected" in states and not accepts_rejection)
         try:
             outcome = self._transact(fence, "aborted")
         except CommitRefused:
@@ -304,19 +347,43 @@ class TableJob:
         had_sentinel = self.directory.exists(self.sentinel)
         if had_sentinel:
             self.prove_access()
-        self.settle()
+        outcome = self.settle()
         failpoint("table.cleanup.settled")
+        self._delete_unapplied()
         if (unlisted := self.unlisted_files()) and not self._has_lost_manifest():
             self._delete(unlisted)
         self.directory.prune(self.data)
         failpoint("table.cleanup.deleted")
+        if outcome == "committed":  # The manifest now proves access, and later only the staging files lead here.
+            self._delete_catalog_sentinel()
+        self._delete_staging()
+        self._delete_catalog_sentinel()
+        return had_sentinel
+
+    def _delete_unapplied(self) -> None:
+        """Delete the metadata files of the transactions that did not write the mark."""
+        transactions = self._recorded_states().keys()
+        if len(transactions) < 2:
+            return
+        with table_errors("clean up", self.address):
+            snapshot = open_table(self.address).load()
+            if snapshot is not None:
+                snapshot.delete_unapplied(self.job, transactions)
+
+    def _delete_staging(self) -> None:
         self._delete([path for path in self.directory.files(self.staging) if path != self.sentinel])
         self.directory.delete(self.sentinel)
         self.directory.prune(self.staging)
+
+    def _delete_catalog_sentinel(self) -> None:
         if self._catalog_sentinel:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._catalog_sentinel)
-        return had_sentinel
+
+    def is_committed(self) -> bool:
+        if self.directory.exists(self.manifest_path):
+            return True
+        return self.directory.exists(self.record_path) and self._mark() == "committed"
 
     def unlisted_files(self) -> list[str]:
         """Return the job's data files that its manifest, if it has one, does not list."""

@@ -7,7 +7,7 @@
     formats.py          the public classes Delta and Iceberg
     table.py            the interface to a table, and the values that plans store
     delta_log.py        the implementation on deltalake
-    iceberg_catalog.py  the implementation on pyiceberg, with iceberg_io.py
+    iceberg_catalog.py  the implementation on pyiceberg, with iceberg_io.py and catalog_requests.py
     schemas.py          the Arrow types that tables can store, and field ids
 
 Only `formats.py` and `table.py` may be imported without pyarrow and the libraries.

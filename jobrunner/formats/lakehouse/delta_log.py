@@ -7,15 +7,23 @@ therefore rejects every table whose rules go beyond types and nullability.
 import os
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 from urllib.parse import quote, unquote
+from uuid import UUID
 
 import pyarrow as pa
 from deltalake import DeltaTable, Schema
 from deltalake.exceptions import TableNotFoundError
-from deltalake.transaction import AddAction, CommitProperties, RemoveAction, Transaction, create_table_with_add_actions
+from deltalake.transaction import (
+    AddAction,
+    CommitProperties,
+    PostCommitHookProperties,
+    RemoveAction,
+    Transaction,
+    create_table_with_add_actions,
+)
 
 from jobrunner.errors import SpecError
 from jobrunner.files import RealFiles
@@ -25,11 +33,13 @@ from jobrunner.formats.lakehouse.table import (
     Address,
     DataFile,
     Layout,
+    Mark,
     Mode,
     Outcome,
     PartitionField,
     Snapshot,
     Table,
+    TransactionState,
 )
 from jobrunner.ids import JobId
 from jobrunner.storage.filesystem import open_filesystem
@@ -51,6 +61,8 @@ _COLUMN_RULES = {
     b"delta.identity.start": "an identity value",
     b"__CHAR_VARCHAR_TYPE_STRING": "a maximum length",
 }
+# A late request could write a version again whose entry was deleted, and its sender would take that for a commit.
+_KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
 
 
@@ -76,21 +88,23 @@ class DeltaLog(Table):
     def check_new(self, layout: Layout) -> None:
         Schema.from_arrow(layout.schema)
 
-    def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         columns = [field.column for field in layout.partition]
         create_table_with_add_actions(
             location, Schema.from_arrow(layout.schema), _additions(files, columns), "error", columns,
-            storage_options=_storage_options(location), commit_properties=_marked(job, outcome),
+            storage_options=_storage_options(location), commit_properties=_marked(mark),
+            post_commithook_properties=_KEEP_LOG,
         )  # fmt: skip
         _sync_log(location, 0)
 
-    def ends_transaction(self, error: Exception) -> bool:
-        return is_local(self.address.name)
+    def state_after(self, error: Exception) -> TransactionState:
+        return "ended" if is_local(self.address.name) else "open"
 
 
 class _DeltaSnapshot(Snapshot):
     def __init__(self, address: Address, table: DeltaTable) -> None:
         self.version, self.location = table.version(), address.name
+        self.table_id = str(table.metadata().id)
         self._address, self._table = address, table
         self._schema = pa.schema(table.schema().to_arrow())
         self._settings = table.metadata().configuration
@@ -166,7 +180,7 @@ class _DeltaSnapshot(Snapshot):
         if mode == "overwrite":
             self._check_removable(self._actions())
         partition = tuple(map(PartitionField, self._partition))
-        return Layout(encode_schema(with_only_ids(self._schema)), partition, str(self._table.metadata().id))
+        return Layout(encode_schema(with_only_ids(self._schema)), partition, self.table_id)
 
     def _refuse(self, reason: str) -> NoReturn:
         raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: write to another table and merge it")
@@ -191,16 +205,20 @@ class _DeltaSnapshot(Snapshot):
     def is_placeholder(self) -> bool:
         return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
 
-    def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+    def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
         actions = [*_additions(files, self._partition)]
         self._table.create_write_transaction(
             [*actions, *(self._removals(files) if mode == "overwrite_partitions" else ())],
             "overwrite" if mode == "overwrite" else "append",
             self._table.schema(),
             self._partition,
-            commit_properties=_marked(job, outcome),
+            commit_properties=_marked(mark),
+            post_commithook_properties=_KEEP_LOG,
         )
         _sync_log(self.location, self.version + 1)
+
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        """Do nothing: the only file of a transaction is its entry in the log."""
 
     def _removals(self, files: Sequence[DataFile]) -> list[RemoveAction]:
         """Return the actions that remove the old files of the partitions that `files` belong to."""
@@ -222,10 +240,10 @@ class _DeltaSnapshot(Snapshot):
         ]  # fmt: skip
 
 
-def _marked(job: JobId, outcome: Outcome) -> CommitProperties:
+def _marked(mark: Mark) -> CommitProperties:
     """Return the properties of a commit without retries. The mark has no timestamp, so it never expires."""
-    info = {"jobrunner.job": job, _OUTCOME: outcome}
-    return CommitProperties(info, max_commit_retries=0, app_transactions=[Transaction(job, _MARKS[outcome])])
+    info = {"jobrunner.job": mark.job, _OUTCOME: mark.outcome}
+    return CommitProperties(info, max_commit_retries=0, app_transactions=[Transaction(mark.job, _MARKS[mark.outcome])])
 
 
 def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAction]:

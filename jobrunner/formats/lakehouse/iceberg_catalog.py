@@ -5,23 +5,20 @@ Every commit adds a snapshot, even if it has no files: a change of properties al
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
-from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
 
 import pyarrow as pa
 from pyiceberg import manifest
 from pyiceberg.catalog import Catalog, load_catalog
 from pyiceberg.exceptions import (
-    BadRequestError,
-    ForbiddenError,
     NamespaceAlreadyExistsError,
     NoSuchNamespaceError,
     NoSuchTableError,
-    UnauthorizedError,
 )
 from pyiceberg.expressions import AlwaysTrue
 from pyiceberg.io import pyarrow as arrow_io
@@ -38,7 +35,8 @@ from pyiceberg.types import DoubleType, LongType, NestedField
 from pyiceberg.utils.datetime import date_to_days
 
 from jobrunner.errors import SpecError
-from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO, url_of
+from jobrunner.formats.lakehouse.catalog_requests import REJECTIONS, send_once, send_with_retries
+from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
 from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
 from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, with_only_ids
@@ -46,21 +44,26 @@ from jobrunner.formats.lakehouse.table import (
     OVERWRITING,
     DataFile,
     Layout,
+    Mark,
     Mode,
     Outcome,
     PartitionField,
     Snapshot,
     Table,
+    TransactionState,
 )
 from jobrunner.ids import JobId
+from jobrunner.storage.listing import list_names
 from jobrunner.storage.urls import canonical_url, is_local, shown_url
+
+T = TypeVar("T")
 
 DEFAULT_WAREHOUSE = "warehouse"
 RETRIES = "commit.retry.num-retries"
 
 _CATALOG_FILE = "catalog.db"
 _MARK = "jobrunner.job."  # Followed by the job id.
-_OUTCOME = "jobrunner.outcome"  # In the snapshot's summary, for the table's history.
+_JOB, _OUTCOME, _TRANSACTION = "jobrunner.job", "jobrunner.outcome", "jobrunner.transaction"  # In a snapshot's summary.
 _COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
 
 
@@ -110,8 +113,16 @@ def _location_of(url: str) -> str:
 
 
 class IcebergCatalog(Table):
-    @cached_property
+    _connected: Catalog | None = None
+
+    @property
     def _catalog(self) -> Catalog:
+        """The catalog. With Python 3.11's `cached_property`, one request without an answer would block all others."""
+        if self._connected is None:
+            self._connected = self._connect()
+        return self._connected
+
+    def _connect(self) -> Catalog:
         properties = dict(self.address.catalog)
         name = properties.pop("name")
         configured = (trusted_config().get_catalog_config(name) or {}).get("uri")
@@ -121,7 +132,9 @@ class IcebergCatalog(Table):
                 f"{properties['uri']}: use another name"
             )
         properties["py-io-impl"] = f"{StorageFileIO.__module__}.{StorageFileIO.__name__}"
-        return with_own_io(load_catalog(name, **properties))
+        catalog = with_own_io(load_catalog(name, **properties))
+        weakref.finalize(self, catalog.close)  # A database allows few connections, and each retry opens one.
+        return catalog
 
     def _has_catalog(self) -> bool:
         """Return False for a SQLite catalog that does not exist yet, which connecting would create."""
@@ -131,14 +144,27 @@ class IcebergCatalog(Table):
         if not self._has_catalog():
             return None
         try:
-            return _IcebergSnapshot(self, self._catalog.load_table(self.address.name), version)
+            table = self._read(lambda: self._catalog.load_table(self.address.name))
         except (NoSuchTableError, NoSuchNamespaceError):
             return None
+        table.io = StorageFileIO()  # The table's properties and the server may have chosen another implementation.
+        return _IcebergSnapshot(self, table, version)
+
+    def _read(self, request: Callable[[], T]) -> T:
+        return request() if self.address.catalog_file else send_with_retries(request)
+
+    def _write(self, request: Callable[[], T]) -> T:
+        """Send a request once. SQLite runs in the caller's thread, so that its transaction is over after an error."""
+        return request() if self.address.catalog_file else send_once(request)
+
+    def _has_namespace(self, namespace: str) -> bool:
+        return self._read(lambda: self._catalog.namespace_exists(namespace))
 
     def new_location(self) -> str:
         namespace, _, name = self.address.name.rpartition(".")
-        if self._has_catalog() and self._catalog.namespace_exists(namespace):
-            staged = self._catalog.create_table_transaction(self.address.name, Schema(NestedField(1, "a", LongType())))
+        if self._has_catalog() and self._has_namespace(namespace):
+            schema = Schema(NestedField(1, "a", LongType()))
+            staged = self._read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
             return canonical_url(url_of(staged.table_metadata.location))
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
@@ -154,19 +180,42 @@ class IcebergCatalog(Table):
             raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
         new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
 
-    def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
-        if not self._catalog.namespace_exists(namespace := self.address.name.rpartition(".")[0]):
+    def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+        name = self.address.name
+        namespace = name.rpartition(".")[0]
+        if not self._has_namespace(namespace):
             with contextlib.suppress(NamespaceAlreadyExistsError):
-                self._catalog.create_namespace(namespace)
+                self._write(lambda: self._catalog.create_namespace(namespace))
         schema, spec = _definition(layout)
-        transaction = self._catalog.create_table_transaction(self.address.name, schema, _location_of(location), spec)
+        transaction = self._read(
+            lambda: self._catalog.create_table_transaction(name, schema, _location_of(location), spec)
+        )
         if reason := mismatch(list(layout.schema), list(_arrow_schema(transaction.table_metadata.schema()))):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
-        _commit(transaction, job, outcome, files, [])
+        self.commit(transaction, mark, added=files, removed=[])
 
-    def ends_transaction(self, error: Exception) -> bool:
-        is_rejected = isinstance(error, BadRequestError | UnauthorizedError | ForbiddenError)
-        return is_rejected or bool(self.address.catalog_file)  # SQLite runs in this process.
+    def commit(
+        self, transaction: Transaction, mark: Mark, *, added: Sequence[DataFile], removed: Sequence[manifest.DataFile]
+    ) -> None:
+        """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
+        update = transaction.update_snapshot(
+            {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
+        )
+        with update.overwrite() if removed else update.fast_append() as snapshot:
+            snapshot.commit_uuid = mark.transaction
+            if removed:
+                snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search, and deletes nothing.
+            for file in removed:
+                snapshot.delete_data_file(file)
+            for file in _data_files(transaction.table_metadata, added):
+                snapshot.append_data_file(file)
+        transaction.set_properties({_MARK + mark.job: mark.outcome})
+        self._write(transaction.commit_transaction)
+
+    def state_after(self, error: Exception) -> TransactionState:
+        if self.address.catalog_file:
+            return "ended"
+        return "rejected" if isinstance(error, REJECTIONS) else "open"
 
 
 def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
@@ -182,6 +231,7 @@ def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
 
 class _IcebergSnapshot(Snapshot):
     def __init__(self, owner: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
+        self._owner = owner
         self._address, self._table, self._pinned = owner.address, table, version
         self._snapshot = table.current_snapshot() if version is None else table.snapshot_by_id(version)
         if version is not None and self._snapshot is None:
@@ -189,6 +239,7 @@ class _IcebergSnapshot(Snapshot):
             raise SpecError(f"snapshot: found {version}, allowed: a snapshot of {self._address} (the latest: {latest})")
         self.version = self._snapshot.snapshot_id if self._snapshot else -1
         self.location = canonical_url(url_of(table.location()))
+        self.table_id = str(table.metadata.table_uuid)
 
     def _live_files(self, content: manifest.ManifestContent) -> Iterator[manifest.DataFile]:
         for listed in self._snapshot.manifests(self._table.io) if self._snapshot else ():
@@ -269,7 +320,7 @@ class _IcebergSnapshot(Snapshot):
                 f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
                 "rewrite those files, or use mode overwrite"
             )
-        return Layout(encode_schema(_arrow_schema(table.schema())), tuple(partition), str(table.metadata.table_uuid))
+        return Layout(encode_schema(_arrow_schema(table.schema())), tuple(partition), self.table_id)
 
     def outcome(self, job: JobId) -> Outcome | None:
         mark = self._table.properties.get(_MARK + job)
@@ -279,30 +330,27 @@ class _IcebergSnapshot(Snapshot):
         summaries = [snapshot.summary for snapshot in self._table.snapshots()]
         return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
 
-    def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+    def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
         check_no_plugin(self._address, self._table.properties)
         old = list(self._live_files(manifest.ManifestContent.DATA)) if mode in OVERWRITING else []
         if mode == "overwrite_partitions":
             written = {_partition_record(file) for file in files}
             old = [file for file in old if file.partition in written]
         self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
-        _commit(self._table.transaction(), job, outcome, files, old)
+        self._owner.commit(self._table.transaction(), mark, added=files, removed=old)
 
-
-def _commit(
-    transaction: Transaction, job: JobId, outcome: Outcome, files: Sequence[DataFile], old: list[manifest.DataFile]
-) -> None:
-    added = list(_data_files(transaction.table_metadata, files))
-    update = transaction.update_snapshot({"jobrunner.job": job, _OUTCOME: outcome})
-    with update.overwrite() if old else update.fast_append() as snapshot:
-        if old:
-            snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search. Only `old` is deleted.
-        for file in old:
-            snapshot.delete_data_file(file)
-        for file in added:
-            snapshot.append_data_file(file)
-    transaction.set_properties({_MARK + job: outcome})
-    transaction.commit_transaction()
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
+        applied = {summary[_TRANSACTION] for summary in summaries if summary[_JOB] == job}
+        if not applied:  # The job has no mark yet, or its snapshot has expired and later ones still use its manifests.
+            return
+        unapplied = set(map(str, transactions)) - applied
+        if not unapplied:
+            return
+        directory = url_of(self._table.location_provider().metadata_path)
+        for name in list_names(directory):
+            if any(transaction in name for transaction in unapplied):
+                delete_file(f"{directory}/{name}")
 
 
 def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:

@@ -2,8 +2,12 @@
 
 Metadata and data files then use the same credentials. Local files are also synced, which pyiceberg's own
 implementations omit: after a power failure, the catalog could point to a file that was lost.
+
+pyiceberg may not delete anything. It takes a conflict for proof that a commit was not applied, and deletes the commit's
+manifests. But a request that a gateway repeats conflicts with itself (findings/iceberg_repeated_commits.sh).
 """
 
+import contextlib
 import io
 import os
 import re
@@ -22,6 +26,16 @@ def url_of(location: str) -> str:
     return re.sub("^file:(//)?", "", location)
 
 
+def delete_file(url: str) -> None:
+    """Delete a file, if it exists."""
+    if is_local(url):
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(url)
+    else:
+        store, path = open_store(url)
+        store.delete(path)
+
+
 class StorageFileIO(FileIO):
     def new_input(self, location: str) -> InputFile:
         return _File(location)
@@ -30,12 +44,7 @@ class StorageFileIO(FileIO):
         return _File(location)
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
-        url = url_of(location if isinstance(location, str) else location.location)
-        if is_local(url):
-            os.unlink(url)
-        else:
-            store, path = open_store(url)
-            store.delete(path)
+        """Keep the file. See the module's docstring."""
 
 
 class _File(InputFile, OutputFile):

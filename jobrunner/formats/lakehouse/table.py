@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -15,11 +15,16 @@ from jobrunner.ids import JobId
 from jobrunner.storage.urls import shown_url
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from jobrunner.formats.lakehouse.scan import Scan
 
 Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions"]
 Outcome = Literal["committed", "aborted"]
+# The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
+# server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
+TransactionState = Literal["open", "rejected", "ended"]
 OVERWRITING = ("overwrite", "overwrite_partitions")
 
 
@@ -86,11 +91,20 @@ class DataFile(msgspec.Struct, frozen=True):
     footer: Any  # pyarrow.parquet.FileMetaData
 
 
+class Mark(msgspec.Struct, frozen=True):
+    """The record of a job's outcome that a transaction leaves in the table."""
+
+    job: JobId
+    outcome: Outcome
+    transaction: UUID  # Drawn anew for each try.
+
+
 class Snapshot(ABC):
     """One version of a table. Its methods raise SpecError for what they cannot do correctly."""
 
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
     location: str  # The canonical URL of the table's directory.
+    table_id: str  # It differs from that of an earlier table with the same name.
 
     @abstractmethod
     def scan(self) -> Scan:
@@ -109,12 +123,16 @@ class Snapshot(ABC):
         """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
 
     @abstractmethod
-    def commit(self, job: JobId, outcome: Outcome, mode: Mode, files: Sequence[DataFile]) -> None:
+    def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
         """Add the files and the job's mark in one transaction, provided that this is still the latest version.
 
-        The library must not retry on a later version, which may have the job's mark. After any other exception than
-        SpecError, the commit may or may not have happened.
+        The library must not retry on a later version, which may have the job's mark, and must delete nothing. After
+        any other exception than SpecError, the commit may have happened, or may happen later.
         """
+
+    @abstractmethod
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        """Delete the metadata files of those transactions of a job that this version proves will never be applied."""
 
 
 class Table(ABC):
@@ -136,12 +154,12 @@ class Table(ABC):
         """Raise the error with which `create` would reject this layout. Does no I/O."""
 
     @abstractmethod
-    def create(self, job: JobId, outcome: Outcome, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         """Like `Snapshot.commit`, provided that the table still does not exist."""
 
     @abstractmethod
-    def ends_transaction(self, error: Exception) -> bool:
-        """Return True if a commit that raised this cannot take effect later, as it can after a request timed out."""
+    def state_after(self, error: Exception) -> TransactionState:
+        """Return the state of a transaction whose `commit` or `create` has raised this."""
 
 
 @contextmanager
