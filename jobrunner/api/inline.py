@@ -137,7 +137,7 @@ def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, 
         raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     slots = default_slots(settings, slots=resolve_options(LaunchOptions, launch)["slots"])
-    clean_up_leftovers(request.output, request.job_id, settings)
+    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
     built = prepare(job, request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
     job = request.applied_to(job)
     local, committer = LocalJob(job, snapshot_of(job), built.blobs[built.plan.code]), committer_for(built.plan)

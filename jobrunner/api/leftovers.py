@@ -1,8 +1,8 @@
-"""Pre-run cleanup: delete the staged files of killed runs, and warn about leftovers that may still be needed."""
+"""Pre-run cleanup: delete what killed runs and ended jobs have staged, and warn about leftovers that may be needed."""
 
 import logging
 import shlex
-from collections.abc import Callable, Container
+from collections.abc import Callable
 
 from jobrunner.api.exclusive import exclusive
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
@@ -26,11 +26,11 @@ def clean_up_leftovers(
     url: str,
     job: JobId,
     settings: Settings,
-    running: Callable[[], Container[str]] = frozenset,
+    is_active: Callable[[JobId], bool] = lambda job: False,
     *,
     format: object = None,
 ) -> None:
-    """Clean up an output location for `job`. `running` returns the active jobs, which clean up after themselves.
+    """Clean up an output location for `job`. The jobs for which `is_active` holds clean up after themselves.
 
     Leftovers never block a job, so errors are ignored here and reported by output validation.
     """
@@ -47,14 +47,16 @@ def clean_up_leftovers(
             location = choose_committer(output, settings.output.commit).open_location(output)
         _discard_killed(location, output, job)
         leftovers = [one for one in location.leftovers() if one.job != job]
+        active = {one.job for one in leftovers if one.job and is_active(one.job)}
+        over = {one.job for one in leftovers if one.job and one.job not in active and location.delete_if_over(one.job)}
+        if over:  # Their unfinished uploads are gone too.
+            leftovers = [one for one in location.leftovers() if one.job != job]
     except (JobrunnerError, OSError) as error:
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
         return
-    if not leftovers:
-        return
-    known, shown = running(), shown_url(output)
-    if any(one.job in known for one in leftovers):  # Unfinished uploads carry no job id and may be that job's.
-        leftovers = [one for one in leftovers if one.job and one.job not in known]
+    shown = shown_url(output)
+    if active:  # Unfinished uploads carry no job id and may be theirs.
+        leftovers = [one for one in leftovers if one.job and one.job not in active]
     for one in leftovers[:_NAMED_MAX]:
         logger.warning("output %s: %s", shown, _describe(one, shlex.quote(shown)))
     if len(leftovers) > _NAMED_MAX:

@@ -123,10 +123,19 @@ class Destination(Protocol):
 
 def submit(cluster: Destination, job: JobDefinition, request: JobRequest) -> JobHandle:
     """Submit a job to a running cluster. Raises the errors of `prepare` and `send`."""
+    from jobrunner.api.leftovers import clean_up_leftovers
+
+    def is_active(other: JobId) -> bool:
+        try:
+            return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up
+        except UnknownJob:
+            return False
+
     if request.is_repeatable:
         with contextlib.suppress(UnknownJob):
             cluster.connection.call(GetJob(request.job_id), JobStatus)
             return JobHandle(cluster.connection, request.job_id)  # Skip validation: its output may exist by now.
+    clean_up_leftovers(request.output, request.job_id, cluster.settings, is_active, format=job.output_format)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
     built = prepare(job, request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
     return send(cluster, built)

@@ -279,17 +279,9 @@ def _run_on_cluster(
     arguments: JobArguments, where: ClusterOptions, *, config: Path | None, sets: list[str], as_json: bool
 ) -> None:
     from jobrunner.api import submission
-    from jobrunner.api.leftovers import clean_up_leftovers
 
     with open_client(where, config=config, sets=sets) as client:
         job, request = _load(arguments)
-        clean_up_leftovers(
-            request.output,
-            request.job_id,
-            client.settings,
-            lambda: {one.id for one in client.jobs() if not one.cleaned_up},
-            format=job.output_format,
-        )
         file_format = output_format(job.output_format)
         handle, slots = submission.submit(client, job, request), _usable_slots(job, request, client.slots)
         _follow(

@@ -13,7 +13,7 @@ import msgspec
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, is_directory
 from jobrunner.commit.directory.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
-from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, move_to_trash
+from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, find_sentinel, move_to_trash
 from jobrunner.commit.manifest import CommitRecord, decode_record
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store
@@ -61,7 +61,11 @@ class OutputLocation(Protocol):
     def delete(self, leftover: Leftover) -> None: ...
 
     def discard(self, job: JobId) -> None:
-        """Delete the files of a job whose masters are permanently gone, unless it is decided. Raises OSError."""
+        """Delete the files of a job whose masters are permanently gone, unless `recover` needs them. Raises OSError."""
+        ...
+
+    def delete_if_over(self, job: JobId) -> bool:
+        """Delete a job's leftovers and return True if they prove that the job has ended, on whichever cluster."""
         ...
 
     def recover(self) -> list[Recovered]: ...
@@ -82,7 +86,7 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
     def leftovers(self) -> list[Leftover]:
         leftovers = []
         for job, paths in sorted(_staging_of(self.path, self.disk).items()):
-            files = self._count_files(paths.staging) + self._count_files(paths.trash)
+            files = self._count_staged(paths)
             places = (paths.staging, paths.trash, next(paths.sentinels()))
             path = next((place for place in places if self.disk.stat(place) is not None), paths.staging)
             leftovers.append(Leftover(job, files, is_decided=self._is_decided(paths), path=path))
@@ -93,6 +97,10 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
 
     def discard(self, job: JobId) -> None:
         paths = staging_paths_at(self.path, job)
+        if self._is_published(paths):
+            self.disk.sync_directory(paths.parent)  # The old output may go only once the new one is durable.
+            clean_up(paths, self.disk)
+            return
         if self._is_decided(paths):
             return
         # A publisher may briefly outlive its masters. The rename fences it, so check again afterwards.
@@ -102,19 +110,32 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
         else:
             clean_up(paths, self.disk)
 
+    def delete_if_over(self, job: JobId) -> bool:
+        paths = staging_paths_at(self.path, job)
+        was_cleaning_up = self.disk.stat(paths.staging) is None and self._is_published(paths)
+        # The sentinel is created first and deleted last. Only a stale setup creates directories after that.
+        is_stale = find_sentinel(paths, self.disk) is None and not self._count_staged(paths)
+        if was_cleaning_up or is_stale:
+            self.discard(job)
+        return was_cleaning_up or is_stale
+
     def recover(self) -> list[Recovered]:
         return recover(self.path, disk=self.disk)
+
+    def _is_published(self, paths: StagingPaths) -> bool:
+        if inspect_output(self.path, self.disk).job == paths.job:
+            return True
+        return any(self._names_in(instance.path) == ["old"] for instance in self._instances(paths))
 
     def _is_decided(self, paths: StagingPaths) -> bool:
         if self.disk.stat(paths.record) is not None:
             return True
         # An interrupted retraction may have left the replaced output in the trash.
-        instances = [
-            Instance(f"{commit}/{name}")
-            for commit in (paths.commit, paths.trashed(paths.commit))
-            for name in self._names_in(commit)
-        ]
-        return any(self._names_in(instance.old) not in ([], [PLACEHOLDER]) for instance in instances)
+        return any(self._names_in(instance.old) not in ([], [PLACEHOLDER]) for instance in self._instances(paths))
+
+    def _instances(self, paths: StagingPaths) -> list[Instance]:
+        commits = (paths.commit, paths.trashed(paths.commit))
+        return [Instance(f"{commit}/{name}") for commit in commits for name in self._names_in(commit)]
 
     def _names_in(self, directory: str) -> list[str]:
         try:
@@ -126,6 +147,9 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
         paths = staging_paths_at(self.path, job)
         if self.disk.stat(paths.staging) is None and self.disk.stat(paths.trash) is None:
             delete_sentinel(paths, self.disk)
+
+    def _count_staged(self, paths: StagingPaths) -> int:
+        return self._count_files(paths.staging) + self._count_files(paths.trash)
 
     def _count_files(self, path: str) -> int:
         """Count the files under a directory, tolerating concurrent changes."""
@@ -242,11 +266,26 @@ class StoreOutput(msgspec.Struct, frozen=True):
         def is_undecided() -> bool:
             return any(one.job == job and not one.is_decided for one in self.leftovers())
 
-        if is_undecided():
+        if self._is_published(job):
+            self.delete(Leftover(job))
+        elif is_undecided():
             # A publisher may briefly outlive its masters. Without its reservation it cannot touch the old output.
             withdraw_all(self._paths(job), self.store)
             if is_undecided():
                 self.delete(Leftover(job))
+
+    def delete_if_over(self, job: JobId) -> bool:
+        paths = self._paths(job)
+        left = set(self.store.list_files(paths.staging))
+        was_cleaning_up = paths.marker not in left and self._is_published(job)
+        # The sentinel is written first and deleted last. Only a stale setup writes these files after that.
+        is_stale = left <= {paths.marker, paths.staged_success} and self.store.head(paths.sentinel) is None
+        if was_cleaning_up or is_stale:
+            self.delete(Leftover(job))
+        return was_cleaning_up or is_stale
+
+    def _is_published(self, job: JobId) -> bool:
+        return inspect_store_output(self._paths(job), self.store).job == job
 
     def recover(self, retry: RetryPolicy = _RETRY) -> list[Recovered]:
         """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""

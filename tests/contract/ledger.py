@@ -60,6 +60,9 @@ class Ledger:
             path.unlink(missing_ok=True)
         shutil.rmtree(self.root / "_ledger" / f"{job}.fenced", ignore_errors=True)
 
+    def delete_if_over(self, job: JobId) -> bool:
+        return False
+
     def delete(self, leftover: Leftover) -> None:
         self.discard(leftover.job)
 

@@ -38,6 +38,10 @@ class TableDirectory(Protocol):
         """Return the files at any depth below a directory, which may not exist."""
         ...
 
+    def names(self, directory: str) -> list[str]:
+        """Return the names in a directory, which may not exist. They include those of empty directories."""
+        ...
+
     def delete(self, path: str) -> None:
         """Delete a file, if it exists."""
         ...
@@ -101,6 +105,12 @@ class _LocalDirectory:
         found = os.walk(f"{self.url}/{directory}", onerror=_raise_unless_missing)
         return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in found for name in names)
 
+    def names(self, directory: str) -> list[str]:
+        try:
+            return self._disk.list(f"{self.url}/{directory}")
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+
     def delete(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"{self.url}/{path}")
@@ -151,6 +161,10 @@ class _StoreDirectory:
     def files(self, directory: str) -> list[str]:
         below = f"{self._root}/{directory}".rstrip("/")
         return [path.removeprefix(f"{self._root}/") for path in self._store.list_files(below)]
+
+    def names(self, directory: str) -> list[str]:
+        relative = (path.removeprefix(f"{directory}/") for path in self.files(directory))
+        return sorted({path.partition("/")[0] for path in relative})
 
     def delete(self, path: str) -> None:
         self._store.delete(f"{self._root}/{path}")

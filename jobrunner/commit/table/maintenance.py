@@ -102,7 +102,7 @@ class TableLocation:
 
     def leftovers(self) -> list[Leftover]:
         leftovers = []
-        for name in dict.fromkeys(path.split("/")[3] for path in self._directory.files(STAGING)):
+        for name in self._directory.names(STAGING):
             job = self._job(JobId(name))
             count = len(job.unlisted_files()) + len(self._directory.files(job.staging))
             path = f"{shown_url(self._directory.url)}/{job.data}"
@@ -113,8 +113,21 @@ class TableLocation:
         self._job(leftover.job).clean_up()
 
     def discard(self, job: JobId) -> None:
-        if self._directory.files(f"{STAGING}/{job}") and self._job(job).record() is None:
-            self._job(job).clean_up()
+        if self.delete_if_over(job):
+            return
+        dead = self._job(job)
+        if dead.record() is None or not self._directory.exists(dead.gate):
+            dead.clean_up()
+
+    def delete_if_over(self, job: JobId) -> bool:
+        staging = f"{STAGING}/{job}"
+        if not self._directory.files(staging):
+            self._directory.prune(staging)  # Unlike a cleanup, this cannot stop a job that is being submitted.
+            return True
+        if not self._job(job).is_committed():
+            return False
+        self._job(job).clean_up()
+        return True
 
     def delete_lone_sentinel(self, job: JobId) -> None:
         if self._directory.files(f"{STAGING}/{job}") and not self._directory.files(self._job(job).data):

@@ -15,16 +15,18 @@ from typing import Any
 
 import pytest
 import s3fs
-from pyiceberg.catalog.sql import SqlCatalog
-from pyiceberg.exceptions import CommitStateUnknownException, ForbiddenError
 
+import jobrunner as jr
+from jobrunner.api.leftovers import clean_up_leftovers
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import iceberg_catalog
-from jobrunner.formats.lakehouse.table import Address
+from jobrunner.formats.lakehouse.table import Mark
+from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
+from jobrunner.spec.settings import Settings
 from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
 
 PLACES = [f"{kind}-{store}" for kind in KINDS for store in ("disk", "s3")]
@@ -111,6 +113,7 @@ def test_zombie_does_not_commit_again(lake: Lake, step: str, mode: str) -> None:
         zombie.resume()
         assert zombie.wait() == 0
     assert lake.rows() == in_order(AFTER[mode] + LATER) and lake.version() == version
+    assert lake.kind == "delta" or not lake.orphaned_manifests()
     lake.assert_clean()
 
 
@@ -240,10 +243,10 @@ def test_pyiceberg_retries_unless_the_property_is_set_in_memory(lake: Lake, monk
     assert first is not None and second is not None
     lake.write(LATER)
     with pytest.raises(Exception, match=r"has changed|sequence number"):
-        first.commit("j-stale", "committed", "append", [])
+        first.commit(Mark("j-stale", "committed", uuid.uuid4()), "append", [])
     assert lake.version() == 2 and iceberg_catalog.RETRIES not in lake.table().properties
     monkeypatch.setattr(iceberg_catalog, "RETRIES", "unknown")
-    second.commit("j-stale", "committed", "append", [])
+    second.commit(Mark("j-stale", "committed", uuid.uuid4()), "append", [])
     assert lake.version() == 3
 
 
@@ -291,25 +294,72 @@ def test_abort_needs_its_fence_while_a_publisher_may_commit(lake: Lake, tmp_path
 
 
 @pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
-@pytest.mark.parametrize("error", [ForbiddenError, CommitStateUnknownException])
-def test_only_definite_answers_of_a_server_replace_the_fence(
-    lake: Lake, error: type[Exception], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """These are pyiceberg's exceptions for the HTTP statuses 403 and 504."""
-
-    def commit_table(*arguments: object) -> None:
-        raise error("the server's reason")
-
+def test_files_of_a_commit_are_kept_while_the_table_has_another_name(lake: Lake) -> None:
     job = ready(lake, "append")
-    monkeypatch.setattr(SqlCatalog, "commit_table", commit_table)
-    monkeypatch.setattr(Address, "catalog_file", "")
-    with pytest.raises(CommitRefused, match="the server's reason"):
-        job.publish()
-    if error is ForbiddenError:
-        assert job.abort() == "withdrawn"
-    else:
-        with pytest.raises(StorageFailed, match="the server's reason"):
-            job.abort()
+    Process(job.publish, "table.publish.after=kill").wait()
+    catalog = lake.open_catalog()
+    catalog.rename_table(lake.name, "shop.renamed")
+    for step in (job.committer.retract, job.committer.clean_up):
+        with pytest.raises(StorageFailed, match="renamed, dropped or replaced"):
+            step()
+    catalog.rename_table("shop.renamed", lake.name)
+    assert job.abort() == "published" and lake.rows() == in_order(OLD + NEW)
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", ["delta-disk"], indirect=True)
+def test_commit_deletes_no_entry_of_the_log(lake: Lake) -> None:
+    """A late request could write that version again, and its sender would take the response for a commit."""
+    lake.write(OLD)
+    lake.table().alter.set_table_properties(
+        {"delta.logRetentionDuration": "interval 0 seconds", "delta.checkpointInterval": "1"}
+    )
+    entries = [path for path in lake.files() if path.startswith("_delta_log/0")]
+    for _ in range(2):
+        lake.write(NEW)
+    assert set(entries) <= set(lake.files())
+
+
+@pytest.mark.parametrize(
+    ("lake", "step"),
+    matrix(["table.publish.after", *ABORT[2:]], ci=["delta-disk after", "iceberg-disk deleted", "delta-s3 settled"]),
+    indirect=["lake"],
+)
+def test_next_job_deletes_the_staging_files_of_a_committed_job(
+    lake: Lake, step: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """No record of the killed run is needed, and a job that is still running keeps its files."""
+    job = ready(lake, "append")
+    running = lake.submit().run(LATER)
+    assert Process(job.finish, f"{step}=kill").wait() == -signal.SIGKILL
+    clean_up_leftovers(lake.name, job_id_from_number(99), Settings(), format=lake.format())
+    assert job.plan.job not in caplog.text and running.plan.job in caplog.text
+    running.finish()
+    assert lake.rows() == in_order(OLD + NEW + LATER) and not list(tmp_path.glob("catalog.db.j-*"))
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_inline_job_deletes_empty_staging_directories(lake: Lake) -> None:
+    lake.write(OLD)
+    staging = Path(lake.location, "_jobrunner/table/staging")
+    (staging / job_id_from_number(1) / "attempts").mkdir(parents=True)
+    job = jr.Job(map=lambda row: [row], output_format=lake.format(mode="append"))
+    job.run(items=LATER, output=lake.name, inline=True)
+    assert not staging.exists()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_killed_run_is_discarded_once_its_abort_has_begun(lake: Lake) -> None:
+    job = ready(lake, "append")
+    location = committer_at(lake.location).open_location(lake.location)
+    Process(job.publish, "table.publish.before=kill").wait()
+    location.discard(job.plan.job)
+    assert [one.is_decided for one in location.leftovers()] == [True]
+    Process(job.abort, "table.abort.before=kill").wait()
+    location.discard(job.plan.job)
+    assert lake.rows() == OLD
+    lake.assert_clean()
 
 
 @pytest.mark.parametrize("lake", matrix(ci=["iceberg-disk"]), indirect=True)

@@ -1,6 +1,7 @@
 """Handling of files that other jobs have staged for a run's output."""
 
 import os
+import shutil
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -106,7 +107,7 @@ def test_rerun_with_same_explicit_id_starts_fresh(run: Path, output: Path) -> No
 
 def test_job_known_to_cluster_is_not_reported(run: Path, output: Path, caplog: pytest.LogCaptureFixture) -> None:
     prepare(make_commit(output, 1))
-    clean_up_leftovers(str(output), NEXT, Settings(), lambda: {job_id_from_number(1)})
+    clean_up_leftovers(str(output), NEXT, Settings(), lambda job: job == job_id_from_number(1))
     assert beside(output) and not caplog.text
 
 
@@ -118,6 +119,50 @@ def test_decided_commit_is_kept_for_recover(
     clean_up_leftovers(str(output), NEXT, Settings())
     assert f"`jobrunner recover {output}`" in caplog.text
     assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
+
+
+@pytest.mark.parametrize("point", ["commit.cleanup.trash", "commit.cleanup.after"])
+def test_job_that_died_in_its_cleanup_needs_no_record(
+    output: Path, point: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    run_job(make_commit(output, 1))
+    commit = make_commit(output, 2, if_exists="replace")
+    commit.write_sentinel()
+    commit.publish(prepare(commit))
+    new = contents(output)
+    arm(f"{point}=error")
+    try:
+        with pytest.raises(StorageFailed):
+            commit.clean_up()
+    finally:
+        arm("")
+    assert beside(output)
+    clean_up_leftovers(str(output), NEXT, Settings())
+    assert (beside(output), contents(output), caplog.text) == ([], new, "")
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_killed_run_that_has_published_is_deleted(
+    run: Path, output: Path, is_removed: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    stop_replacement_at("commit.publish.after", output)
+    if is_removed:
+        shutil.rmtree(output)
+    clean_up_leftovers(str(output), NEXT, Settings())
+    assert (beside(output), output.exists(), caplog.text) == ([], not is_removed, "")
+
+
+def test_directories_of_a_stale_setup_are_deleted_once_the_sentinel_is_gone(output: Path) -> None:
+    """The setup of a job that is killed just after its submission may run after the job's cleanup."""
+    commit = make_commit(output, 2)
+    commit.write_sentinel()
+    commit.set_up()
+    clean_up_leftovers(str(output), NEXT, Settings())
+    assert sorted(os.listdir(commit.paths.staging)) == ["attempts", "commit", "tmp"]
+    commit.clean_up()
+    commit.set_up()
+    clean_up_leftovers(str(output), NEXT, Settings())
+    assert beside(output) == []
 
 
 def test_old_output_in_trash_of_killed_retraction_is_kept(run: Path, output: Path) -> None:

@@ -1,6 +1,7 @@
 """Commits to in-memory stores of each kind, with store defects and with faults injected at each step."""
 
 import errno
+import itertools
 import threading
 from collections.abc import Iterator
 
@@ -9,18 +10,25 @@ import pytest
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.checks import caveats
 from jobrunner.commit.recovery import StoreOutput
-from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, Refused, StageGone
+from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, Refused, StageGone, StorageFailed
 from jobrunner.failpoints import NAMES, arm
 from jobrunner.protocol.worker import Winners
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import Kind, Staged, to_os_error
 from tests.support.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint
-from tests.support.stores.fakes import FakeStore, LostResponses, StaleListings, WeakAborts, WithoutConditions
+from tests.support.stores.fakes import (
+    FakeStore,
+    LostResponses,
+    RepeatedRequests,
+    StaleListings,
+    WeakAborts,
+    WithoutConditions,
+)
 from tests.support.stores.jobs import OUTPUT, expected, files, make_commit, seen_by_readers
 
 KINDS: list[Kind] = ["multipart", "move", "manifest"]
 STORES = [*((FakeStore, kind) for kind in KINDS), *((LostResponses, kind) for kind in KINDS),
-          (WeakAborts, "multipart")]  # fmt: skip
+          *((RepeatedRequests, kind) for kind in KINDS), (WeakAborts, "multipart")]  # fmt: skip
 POINTS = [name for name in NAMES if name.startswith("commit.") and "retract" not in name and name != "commit.sealed"]
 
 
@@ -140,6 +148,43 @@ def test_publisher_killed_at_any_request_is_finished_by_another(store: FakeStore
         store.pending.clear()
         index += 1
     assert index > 10
+
+
+@pytest.mark.parametrize("has_old", [False, True])
+@pytest.mark.parametrize("number", [errno.EAGAIN, errno.EACCES])
+def test_request_that_is_applied_but_answered_with_an_error(store: FakeStore, number: int, has_old: bool) -> None:
+    """The publisher retries after the first kind of error, and is retracted after the second."""
+    for index in itertools.count():
+        old = make_commit(store, 1)
+        if has_old:
+            run_job(old, 3)
+        commit = make_commit(store, 2)
+        winners = prepare(commit)
+        requests = itertools.count()
+
+        def after(request: str, path: str, index: int = index, requests: Iterator[int] = requests) -> None:
+            if next(requests) == index:
+                raise OSError(number, "the gateway's reason")
+
+        store.after = after
+        outcome = "published"
+        try:
+            commit.publish(winners)
+        except CommitRefused:
+            outcome = commit.retract()
+        store.after = lambda request, path: None
+        commit.clean_up()
+        if outcome == "published":
+            assert seen_by_readers(store) == expected(commit) and len(files(store)) == 3, index
+        else:
+            assert number == errno.EACCES
+            assert seen_by_readers(store) == (expected(old, 3) if has_old else None), index
+            assert len(files(store)) == 4 * has_old, index
+        store.objects.clear()
+        store.pending.clear()
+        if next(requests) <= index:
+            break
+    assert index > 5
 
 
 def seen_safely(store: FakeStore) -> object:
@@ -396,6 +441,44 @@ def test_job_runs_on_store_without_conditional_requests(kind: Kind) -> None:
     commit = make_commit(store, if_exists="error", conditions=False)
     run_job(commit)
     assert seen_by_readers(store) == expected(commit)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_repeated_requests_change_neither_the_probe_nor_a_manifest_commit(kind: Kind) -> None:
+    store = RepeatedRequests(kind)
+    assert probe(store, f"{OUTPUT}/probe") == probe(FakeStore(kind), f"{OUTPUT}/probe")
+    commit = make_commit(store, commit="manifest")
+    run_job(commit)
+    assert seen_by_readers(store) == expected(commit)
+
+
+@pytest.mark.parametrize("point", ["commit.cleanup.trash", "commit.cleanup.after"])
+def test_published_job_that_died_in_its_cleanup_is_deleted(store: FakeStore, point: str) -> None:
+    """Once STAGE.json is gone, the files alone prove that the job is over. Before that, its masters must be gone."""
+    run_job(make_commit(store, 1), 3)
+    commit = make_commit(store, 2)
+    commit.write_sentinel()
+    commit.publish(prepare(commit))
+    arm(f"{point}=error")
+    with pytest.raises(StorageFailed):
+        commit.clean_up()
+    location = StoreOutput(f"s3://{OUTPUT}", OUTPUT, store)
+    if point == "commit.cleanup.trash":
+        assert not location.delete_if_over(commit.paths.job)
+        location.discard(commit.paths.job)
+    else:
+        assert location.delete_if_over(commit.paths.job)
+    assert seen_by_readers(store) == expected(commit) and len(files(store)) == 3
+
+
+def test_files_of_a_stale_setup_are_deleted_once_the_sentinel_is_gone(store: FakeStore) -> None:
+    commit = make_commit(store)
+    commit.write_sentinel()
+    commit.set_up()
+    location = StoreOutput(f"s3://{OUTPUT}", OUTPUT, store)
+    assert not location.delete_if_over(commit.paths.job)
+    commit.delete_sentinel()
+    assert location.delete_if_over(commit.paths.job) and files(store) == []
 
 
 def test_manifest_commit_on_store_that_supports_release() -> None:
