@@ -26,7 +26,7 @@ from jobrunner.api.shipping.snapshot import JobSnapshot
 from jobrunner.api.submission import JobRequest, prepare, sentinel
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.registry import committer_for
-from jobrunner.errors import CommitRefused, Fatal, SpecError
+from jobrunner.errors import CommitRefused, Fatal, SpecError, StorageFailed
 from jobrunner.functions.pickling import register_classes
 from jobrunner.functions.slot_state import new_slot, random_state_kept
 from jobrunner.host import default_slots
@@ -149,7 +149,10 @@ def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, 
             committer.clean_up()
             raise
     error = error or _publish(committer, local, built.plan)
-    committer.clean_up()
+    try:
+        committer.clean_up()
+    except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
+        logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
     return _status(built, local, error)
 
 

@@ -323,10 +323,16 @@ class TableJob:
                 )
             self._record_state(mark.transaction, "ended")  # It adds no data files, so it needs no fence itself.
             failpoint("table.abort.before")
-            if snapshot is None:  # Only the table's existence stops a publisher that creates it.
-                open_table(self.address).create(mark, stored.layout, self.directory.url, [])
-            else:
-                snapshot.commit(mark, "append", [])
+            table = open_table(self.address)
+            try:
+                if snapshot is None:  # Only the table's existence stops a publisher that creates it.
+                    table.create(mark, stored.layout, self.directory.url, [])
+                else:
+                    snapshot.commit(mark, "append", [])
+            except Exception as error:
+                if table.state_after(error) == "rejected":  # Retries would only delay the job's failure.
+                    raise SpecError(f"{self.address}: {describe_error(error)}") from error
+                raise
 
         # In this order, because the cleanup after a commit deletes these files too.
         states = set(self._recorded_states().values())

@@ -192,6 +192,14 @@ def test_files_are_kept_while_the_catalog_refuses_the_fence(rest: Gateway, statu
     assert_intact(lake, OLD + NEW if is_applied else OLD)
 
 
+def test_inline_job_reports_the_rejection_although_it_keeps_its_files(rest: Gateway) -> None:
+    rest.lake.write(OLD)
+    rest.proxy.inject(Fault(deliveries=0, answer=403), is_commit, times=ALWAYS)
+    job = jr.Job(map=lambda row: [row], output_format=rest.lake.format(mode="append"))
+    with pytest.raises(jr.JobFailed, match="the gateway's reason"):
+        job.run(items=NEW, output=rest.lake.name, inline=True, settings={"output.retry_ms": 1})
+
+
 def test_files_are_kept_while_the_gateway_denies_the_table(rest: Gateway) -> None:
     job = ready(rest.lake)
     Process(job.publish, "table.publish.after=kill").wait()

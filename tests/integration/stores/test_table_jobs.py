@@ -164,3 +164,17 @@ def test_resuming_a_killed_append_adds_its_rows_once(
         finish(start(tmp_path, "recover", lake.location))
     assert lake.rows() == in_order(ROWS * 2)
     lake.assert_clean()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("kind", "step"), [("delta", "settled"), ("iceberg", "deleted")])
+def test_next_run_finishes_the_cleanup_of_a_killed_run(kind: str, step: str, tmp_path: Path) -> None:
+    """With another temporary directory, it has no record of that run."""
+    lake = Lake(kind, tmp_path)
+    arguments = write_job(lake, tmp_path, "append")
+    kill_run_at(f"table.cleanup.{step}", tmp_path, arguments)
+    assert any("/staging/" in path for path in lake.files())
+    (tmp_path / "other").mkdir()
+    assert "jobrunner gc" not in finish(start(tmp_path, *arguments, TMPDIR=str(tmp_path / "other")))
+    assert lake.rows() == in_order(ROWS * 2)
+    lake.assert_clean()

@@ -1,0 +1,17 @@
+"""Jobs on a running cluster delete what earlier ones have left at their output."""
+
+from pathlib import Path
+
+import jobrunner as jr
+from jobrunner.testing import LocalCluster
+from tests.support.commit_fixtures import beside, make_commit
+
+
+def test_submitted_job_deletes_the_directories_of_a_stale_setup(tmp_path: Path) -> None:
+    output = tmp_path / "out"
+    make_commit(output).set_up()
+    assert beside(output)
+    with LocalCluster(masters=1, workers=1, slots=1) as cluster:
+        handle = cluster.client.submit(jr.Job(map=lambda item: [(item, 1)]), items=["a"], output=output)
+        assert handle.ended(120, cleanup=True).state == "committed"
+    assert beside(output) == []
