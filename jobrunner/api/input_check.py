@@ -148,10 +148,12 @@ _MARKER = re.compile(
     r"(?P<delta>_delta_log)|(?P<hudi>\.hoodie(_partition_metadata.*)?)|(?P<stream>_spark_metadata)"
     r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
     r"|(?P<temporary>_temporary|__magic.*)|(?P<staging>\.(spark|hive)-staging.*)|(?P<started>_started_\d+)"
+    r"|(?P<ducklake>ducklake-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-delete)?\.(parquet|puffin))"
     rf"|(?P<success>{SUCCESS})|(?P<ours>{ROOT})"
 )
 _TABLES = {
     "delta": "a Delta table",
+    "ducklake": "part of a DuckLake table",
     "hudi": "a Hudi table",
     "iceberg": "an Iceberg table",
     "paimon": "a Paimon table",
@@ -161,6 +163,7 @@ _TABLES = {
 _TABLE_FIXES = {
     "delta": 'read its directory with input_format="delta"',
     "iceberg": "read it by its identifier with input_format=Iceberg(catalog=...)",
+    "ducklake": "export the table to plain files with DuckDB, which reads its catalog",
 }
 _EXPORT = "export the table to plain files with a tool that reads its log"
 # These markers are common directory names, so their contents must match too.

@@ -18,6 +18,7 @@ from tests.support.stores.jobs import make_commit as make_store_commit
 DELTA = ["t/_delta_log/00000000000000000000.json", "t/day=1/a.parquet", "t/day=1/b.parquet"]
 ICEBERG_LOG = "t/metadata/00001-67d89c91-964a-4984-9fe7-dab09cab16c4.metadata.json"
 ICEBERG = [ICEBERG_LOG, "t/data/day=1/a.parquet"]
+DUCKLAKE = "ducklake-01a2b5c0-85b8-75d7-badd-d39d0c52fa3a"
 SPARK = ["t/_temporary/0/task_1/b.parquet", "t/day=1/a.parquet"]
 
 
@@ -63,6 +64,10 @@ def test_invalid_directory_is_rejected_for_any_input_form(root: str, names: list
         (["t/.hoodie/hoodie.properties", "t/a"], "t", "Hudi"),
         (["t/2026/12/.hoodie_partition_metadata", "t/2026/12/a"], "t/2026", "Hudi"),
         (["t/snapshot/snapshot-1", "t/day=1/bucket-0/a"], "t/day=1/bucket-0", "Paimon"),
+        ([f"t/{DUCKLAKE}.parquet"], "t", "DuckLake table"),
+        ([f"main/t/day=1/{DUCKLAKE}.parquet"], "main", "DuckLake table"),
+        (["t/added.parquet", f"t/{DUCKLAKE}-delete.parquet"], "t/*.parquet", "DuckLake table"),
+        (["t/day=1/added.parquet", f"t/{DUCKLAKE}-delete.parquet"], "t/day=1", "DuckLake table"),
         (["t/_spark_metadata/0", "t/a"], "t", "Spark stream"),
         (["t/base_0000002/a", "t/delta_0000001_0000001_0000/a"], "t", "Hive"),
         (["t/_started_12", "t/_committed_11", "t/_started_11", "t/a"], "t", "_started_12"),
@@ -85,6 +90,7 @@ def test_error_names_unsupported_layout(root: str, names: list[str], way: str, w
         ([*DELTA, "u/a.csv"], "**/*.csv", ["u/a.csv"]),
         ([*SPARK, "t/done/a"], "t/done", ["t/done/a"]),
         (["t/data/a", "t/metadata/a.metadata.json"], "t/data", ["t/data/a"]),
+        (["t/ducklake-export.parquet"], "t", ["t/ducklake-export.parquet"]),
         (["t/metadata", "t/snapshot/a"], "t", ["t/metadata", "t/snapshot/a"]),
         (["t/_SUCCESS", "t/_started_1", "t/_committed_1", "t/a"], "t", ["t/a"]),
         (["t/day=1/a", "t/day=2/_jobrunner/LOCK"], "t", ["t/day=1/a"]),
