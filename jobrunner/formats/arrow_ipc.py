@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal, cast
 
 from jobrunner.errors import SpecError
-from jobrunner.formats.columnar import ColumnarReader, ColumnFormat
+from jobrunner.formats.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import pa
@@ -98,10 +98,12 @@ class ArrowReader(ColumnarReader):
             self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
             if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
                 raise self._invalid("the stream is truncated, or its writer was not closed")
-        names = self._open(is_file, None).schema.names
+        schema = self._open(is_file, None).schema
+        names = schema.names
         if is_file and not self._range.start:
             self._check_single(self._described_bytes())
-        columns = self._options.select(self.file, names)
+        undecoded = {field.name: VARIANT for field in schema if has_variant(field)}
+        columns = self._options.select(self.file, names, undecoded)
         source = self._open(is_file, [at for at, name in enumerate(names) if name in (columns or ())])
         for batch in self._file_batches(source) if is_file else source:
             batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.

@@ -23,7 +23,7 @@ from jobrunner.errors import BadInput, SpecError
 from jobrunner.extras import Extra
 from jobrunner.formats.avro_writer import AvroTableWriter, avro_schema
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.formats.columnar import ColumnFormat
+from jobrunner.formats.columnar import VARIANT, ColumnFormat
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import compression, pa, value_types
@@ -186,7 +186,9 @@ class _Decoder:
         self._url, self._context = byte_range.file.url, byte_range.context
         self._schema = json.loads(metadata["avro.schema"])
         fields = self._schema.get("fields", []) if isinstance(self._schema, dict) else []
-        self._columns = options.select(byte_range.file, [field["name"] for field in fields])
+        variants: set[str] = set()
+        undecoded = {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
+        self._columns = options.select(byte_range.file, [field["name"] for field in fields], undecoded)
         converters = _converters(metadata, options)
         schema: Any = _rewritten(self._schema, converters)
         for number, field in enumerate(fields):
@@ -237,6 +239,27 @@ class _Decoder:
         return parse_schema(_rewritten(self._schema, None))
 
 
+def _has_variant(schema: Any, known: set[str]) -> bool:
+    """Return True if a type is or contains a VARIANT. `known` collects such named types for later fields."""
+    if isinstance(schema, str):
+        return schema.rpartition(".")[2] in known
+    if isinstance(schema, list):
+        found = [_has_variant(one, known) for one in schema]  # All of them, since each may define a name.
+        return any(found)
+    if not isinstance(schema, dict):  # fastavro rejects it.
+        return False
+    inner = [schema[key] for key in ("type", "items", "values") if key in schema]
+    inner += [field["type"] for field in schema.get("fields", ())]
+    has_variant = _has_variant(inner, known) or _logical_type(schema) == "variant"
+    if has_variant and "name" in schema:
+        known.add(schema["name"].rpartition(".")[2])
+    return has_variant
+
+
+def _logical_type(schema: dict[str, Any]) -> str:
+    return str(schema.get("logicalType") or schema.get("spark.sql.catalyst.type")).partition(" ")[0]
+
+
 def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
     return writer_schema[_CONVERTED](value)
 
@@ -259,7 +282,7 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
         result["fields"] = [
             {"name": one["name"], "type": _rewritten(one["type"], converters)} for one in schema["fields"]
         ]
-    logical = str(schema.get("logicalType") or schema.get("spark.sql.catalyst.type")).partition(" ")[0]
+    logical = _logical_type(schema)
     if converters is None or (str(schema["type"]), logical) in converters:
         result.pop("logicalType", None)
         if converters and (convert := converters[schema["type"], logical]):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, ClassVar
 
 from jobrunner.errors import BadInput, SpecError
@@ -27,6 +27,7 @@ from jobrunner.storage.partition_columns import file_column_types, file_columns
 from jobrunner.storage.urls import is_local, shown_url
 
 BATCH_ROWS = 1 << 17
+VARIANT = "VARIANT"
 _LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
 _TAIL_BYTES = 8
 
@@ -87,8 +88,15 @@ class ColumnFormat(SeekingFormat):
             end = file.bytes - len(self.seam) - 1 if self.seam else 0
             return find_marker(stream, self.seam, start=0, end=end) is not None
 
-    def select(self, file: InputFile, names: Sequence[str]) -> list[str] | None:
-        """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column."""
+    def select(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> list[str] | None:
+        """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column.
+
+        `undecoded` has the columns that must not be read, and the type in each of which only the encoding is known.
+        """
+        for name, type_name in undecoded.items():
+            if not self.columns or name in self.columns:
+                reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
+                raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
         if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
             message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
             raise BadInput(message, url=file.url, offset=0)
@@ -165,6 +173,22 @@ class ColumnarReader(RecordReader):
 
     def _bad(self, why: str) -> BadInput:
         return BadInput(f"{shown_url(self.url)}: {why}", url=self.url, offset=self._offset)
+
+
+def describe_undecoded(column: str, *, type_name: str, format_name: str) -> str:
+    return (
+        f"column {column} has the type {type_name}, which jobrunner cannot decode: omit it with "
+        f"{format_name}(columns=...), or write it again as text or as a struct"
+    )
+
+
+def has_variant(field: pa.Field) -> bool:
+    """Return True if a field is or contains a VARIANT, as Arrow's extension type or with the annotation of Spark."""
+    metadata = field.metadata or {}
+    extension = getattr(field.type, "extension_name", "").encode() or metadata.get(b"ARROW:extension:name", b"")
+    if extension.endswith(b"parquet.variant") or (field.name == "metadata" and metadata.get(b"variant") == b"true"):
+        return True
+    return any(has_variant(field.type.field(at)) for at in range(field.type.num_fields))
 
 
 def stored_numbers(array: pa.Array, dtype: Any) -> Any:

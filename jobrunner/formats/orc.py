@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.extras import Extra, install_command
 from jobrunner.formats.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.formats.columnar import ColumnarReader, ColumnFormat, stored_numbers, with_numbers
+from jobrunner.formats.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import arrow, np, pa, pc
@@ -89,7 +89,12 @@ class OrcReader(ColumnarReader):
             self._check_single(footer.described_bytes)
         source = ORCFile(self._stream)
         names = source.schema.names
-        selected = self._options.select(self.file, names)
+        undecoded = {
+            name: VARIANT
+            for name, column in zip(names, footer.columns, strict=True)
+            if any(kind.is_variant for kind in column.walk())
+        }
+        selected = self._options.select(self.file, names, undecoded)
         columns = range(len(names)) if selected is None else list(map(names.index, dict.fromkeys(selected)))
         for number, stripe in enumerate(footer.stripes):
             if self._range.start <= stripe.offset < self._range.end:
@@ -143,7 +148,7 @@ class _PyorcColumn:
         dates = SimpleNamespace(from_orc=int, to_orc=None)
         converters: Any = {pyorc.TypeKind.TIMESTAMP: timestamps, pyorc.TypeKind.DATE: dates}
         self._reader: Any = pyorc.Reader(
-            file, column_indices=[column], timezone=self._values.reader_zone(), struct_repr=pyorc.StructRepr.DICT,
+            file, column_indices=[column], timezone=self._values.reader_zone(column), struct_repr=pyorc.StructRepr.DICT,
             converters=converters,
         )  # fmt: skip
         self._stripe = self._reader.read_stripe(stripe)
@@ -153,7 +158,8 @@ class _Values:
     """The conversion of one stripe's stored values to those that the writer was given. Methods raise _Refused.
 
     ORC's `timestamp` is a wall-clock time, which is stored as an instant together with the writer's time zone. Spark
-    uses that type for instants. Reading in the writer's zone gives the instant, and reading in UTC the wall-clock time.
+    uses that type for instants, and for wall-clock times with nanoseconds. Reading in the writer's zone gives the
+    instant, and reading in UTC the wall-clock time.
     """
 
     def __init__(self, footer: OrcFooter, zone: str, options: Orc) -> None:
@@ -168,8 +174,23 @@ class _Values:
             if kind.kind in _TIMESTAMPS
         )
 
-    def reader_zone(self) -> ZoneInfo:
-        return self._writer_zone() if self._footer.is_spark and self._is_local else ZoneInfo("UTC")
+    def reader_zone(self, column: int) -> ZoneInfo:
+        """Return the zone in which to read the column with this index."""
+        zoned = [kind for kind in self._footer.columns[column].walk() if kind.kind == Kind.TIMESTAMP]
+        instants = [kind for kind in zoned if self._is_instant(kind)]
+        if not (instants and self._is_local):
+            return ZoneInfo("UTC")
+        if len(instants) < len(zoned):
+            raise _Refused(
+                f"has both Spark's timestamp and its timestamp_ntz with nanoseconds, written in {self._zone}: write "
+                "them as separate columns, or omit it with Orc(columns=...)"
+            )
+        return self._writer_zone()
+
+    def _is_instant(self, kind: OrcType) -> bool:
+        if kind.kind == Kind.TIMESTAMP_INSTANT:
+            return True
+        return self._footer.is_spark and not kind.spark_type.startswith("timestamp_ntz")
 
     def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:
         if nanoseconds % 1_000:
@@ -219,7 +240,7 @@ class _Values:
             if rest.any():
                 self._drop_nanoseconds()
         has_zone = kind.kind == Kind.TIMESTAMP
-        is_instant = self._footer.is_spark or not has_zone
+        is_instant = self._is_instant(kind)
         if self._options.uncertain_times == "fail" and array.null_count < len(array):
             self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
         numbers = from_julian(numbers, per_day=DAY_US) if self._footer.is_julian else numbers

@@ -47,6 +47,7 @@ class OrcType(msgspec.Struct, frozen=True):
     children: "tuple[OrcType, ...]"
     spark_type: str  # The type in Spark, if it wrote the file and recorded one.
     bounds: tuple[int, int] | None  # The smallest and largest integer or timestamp (in milliseconds), if recorded.
+    is_variant: bool
 
     def walk(self) -> "Iterator[OrcType]":
         yield self
@@ -119,7 +120,9 @@ def _type(number: int, types: "list[_Message]", statistics: "list[_Message]") ->
                 bounds = _signed(found.get(low)), _signed(found.get(high))
     attributes = {pair.get(1): pair.get(2, b"") for pair in message.each(7)}
     spark_type = attributes.get(b"spark.sql.catalyst.type", b"").decode()
-    return OrcType(message.get(1), tuple(_type(child, types, statistics) for child in children), spark_type, bounds)
+    is_variant = spark_type == "variant" or attributes.get(b"iceberg.struct-type") == b"VARIANT"
+    inner = tuple(_type(child, types, statistics) for child in children)
+    return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant)
 
 
 class _Message:

@@ -22,6 +22,7 @@ from jobrunner.formats.outputs import (
     refuse_input_options,
 )
 from jobrunner.formats.parquet_calendar import ParquetCalendar, UncertainTime
+from jobrunner.formats.parquet_types import ParquetTypes
 from jobrunner.formats.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
 
@@ -134,14 +135,16 @@ class ParquetReader(ColumnarReader):
         source = pq.ParquetFile(self._stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
         if not self._range.start:
             self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
-        columns = self._options.select(self.file, source.schema_arrow.names)
+        types = ParquetTypes(source)
+        columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded)
         calendar = ParquetCalendar(source)
         for number in range(source.metadata.num_row_groups):
             self._offset = _first_byte(source.metadata.row_group(number))
             if self._range.start <= self._offset < self._range.end:
                 self._check_int96(self._stream, source, number)
                 try:
-                    yield from map(calendar.restore, source.iter_batches(rows, [number], columns, use_threads=False))
+                    for batch in source.iter_batches(rows, [number], columns, use_threads=False):
+                        yield types.restore(calendar.restore(batch))
                 except UncertainTime as error:
                     raise self._bad(str(error)) from error
 

@@ -54,6 +54,14 @@ def test_spark_types() -> None:
     assert read_file("orc", SPARK / "time.orc") == [{"at": time(12, 30, 0, 500_000)}]
 
 
+def test_sparks_wall_clock_time_with_nanoseconds_is_no_instant() -> None:
+    """Spark stores both in the same type of ORC."""
+    path, noon = SPARK / "new-york-nanos.orc", datetime(2024, 7, 1, 12)
+    assert read_file(Orc(columns=("at", "local")), path) == [{"at": noon.replace(tzinfo=UTC), "local": noon}]
+    with pytest.raises(BadInput, match=r"column both: .* timestamp_ntz with nanoseconds"):
+        read_file("orc", path)
+
+
 @pytest.mark.parametrize("name", ["old.orc", "old-proleptic.orc"])
 def test_old_and_far_dates_from_spark(name: str) -> None:
     expected = [

@@ -18,11 +18,11 @@ DAYS = ["0001-01-01", "1500-02-28", "1500-03-01", "1582-10-04", "1582-10-15", "1
 VERSION = "org.apache.spark.version"
 
 
-def old_rows(*, is_int96: bool) -> list[dict[str, Any]]:
+def old_rows() -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     for day in map(date.fromisoformat, DAYS):
         local = datetime.combine(day, time(20, 17, 40, 500_000))
-        at = local if is_int96 else local.replace(tzinfo=UTC)
+        at = local.replace(tzinfo=UTC)
         rows.append({"day": day, "at": at, "nested": [{"day": day}], "local": local, "times": [(day, {"at": at})]})
     return [*rows, dict.fromkeys(rows[0]) | {"nested": [None]}]
 
@@ -31,7 +31,7 @@ def old_rows(*, is_int96: bool) -> list[dict[str, Any]]:
     "name", ["old", "old-legacy-dates", "old-legacy-int96", "old-legacy-millis", "old-legacy-micros"]
 )
 def test_old_dates_are_those_that_spark_was_given(name: str) -> None:
-    path, expected = SPARK / f"{name}.parquet", old_rows(is_int96=not name.endswith(("millis", "micros")))
+    path, expected = SPARK / f"{name}.parquet", old_rows()
     assert read_file("parquet", path) == expected
     assert read_file(Parquet(columns=("times", "local")), path) == [
         {"times": row["times"], "local": row["local"]} for row in expected
@@ -44,7 +44,7 @@ def test_old_dates_are_those_that_spark_was_given(name: str) -> None:
 def test_slices_are_converted() -> None:
     source = pq.ParquetFile(SPARK / "old-legacy-micros.parquet")
     (batch,) = source.iter_batches()
-    assert ParquetCalendar(source).restore(batch.slice(1)).to_pylist() == old_rows(is_int96=False)[1:]
+    assert ParquetCalendar(source).restore(batch.slice(1)).to_pylist() == old_rows()[1:]
 
 
 def test_only_timestamps_before_1900_need_the_time_zone() -> None:

@@ -1,6 +1,7 @@
 """Reading Delta and Iceberg tables that other programs wrote. Features that the libraries cannot write are handmade."""
 
 import json
+import math
 import shutil
 import struct
 import zlib
@@ -21,6 +22,7 @@ from pyiceberg.typedef import Record
 from pyiceberg.types import LongType, StringType
 
 from jobrunner import Delta, ReadContext, SpecError, open_output
+from jobrunner.commit.registry import committer_at
 from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import open_split
 from tests.support.tables import KINDS, Lake, in_order
@@ -209,7 +211,7 @@ def test_iceberg_file_without_ids_uses_the_name_mapping(iceberg: Lake, tmp_path:
         iceberg.read()
 
 
-def add_deletes(lake: Lake, rows: pa.Table, content: manifest.DataFileContent) -> None:
+def add_deletes(lake: Lake, rows: pa.Table, content: manifest.DataFileContent, *partition: object) -> None:
     """Commit a delete file, which pyiceberg has no interface for."""
 
     class Writer(manifest.ManifestWriterV2):
@@ -223,8 +225,8 @@ def add_deletes(lake: Lake, rows: pa.Table, content: manifest.DataFileContent) -
     path = Path(lake.location, "deletes.parquet")
     pq.write_table(rows, path)
     file = manifest.DataFile.from_args(
-        content=content, file_path=str(path), file_format=manifest.FileFormat.PARQUET, partition=Record(),
-        record_count=len(rows), file_size_in_bytes=path.stat().st_size,
+        content=content, file_path=str(path), file_format=manifest.FileFormat.PARQUET, record_count=len(rows),
+        partition=Record(*partition), file_size_in_bytes=path.stat().st_size,
     )  # fmt: skip
     with (table := lake.table()).transaction() as transaction, Deletes("append", transaction, table.io) as snapshot:
         snapshot.append_data_file(file)
@@ -239,6 +241,49 @@ def test_iceberg_position_deletes_apply_across_splits(iceberg: Lake) -> None:
     add_deletes(iceberg, pa.table({"file_path": [path] * 5, "pos": deleted}), manifest.DataFileContent.POSITION_DELETES)
     expected = in_order({"n": n} for n in range(-1, 1_000) if n not in deleted)
     assert iceberg.read(1_000) == iceberg.read() == iceberg.rows() == expected
+
+
+@pytest.mark.parametrize("kind", [pa.float32(), pa.float64()])
+def test_iceberg_deletes_apply_in_the_partition_nan(iceberg: Lake, kind: pa.DataType) -> None:
+    """A delete file for several data files is found by its partition, and NaN does not equal NaN."""
+    rows = pa.table({"n": [1, 2], "rate": pa.array([math.nan] * 2, kind)})
+    append(iceberg, rows[:0], ("rate",))
+    table, paths = iceberg.table(), [f"{iceberg.location}/{number}.parquet" for number in range(2)]
+    with table.transaction() as transaction, transaction.update_snapshot().fast_append() as snapshot:
+        for path in paths:
+            pq.write_table(rows.cast(table.schema().as_arrow()), path)
+            file = manifest.DataFile.from_args(
+                content=manifest.DataFileContent.DATA, file_path=path, file_format=manifest.FileFormat.PARQUET,
+                partition=Record(math.nan), record_count=2, file_size_in_bytes=Path(path).stat().st_size,
+            )  # fmt: skip
+            snapshot.append_data_file(file)
+    deletes = pa.table({"file_path": paths, "pos": [1, 1]})
+    add_deletes(iceberg, deletes, manifest.DataFileContent.POSITION_DELETES, math.nan)
+    assert iceberg.read(columns=["n"]) == [{"n": 1}, {"n": 1}]
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_iceberg_variant_is_refused_by_name(iceberg: Lake, nested: bool) -> None:
+    append(iceberg, pa.table({"n": [1], "v": [[True] if nested else True]}))
+    metadata = Path(iceberg.table().metadata_location.removeprefix("file://"))
+    metadata.write_text(metadata.read_text().replace('"boolean"', '"variant"'))
+    with pytest.raises(SpecError, match="column of the type VARIANT"):
+        iceberg.read()
+
+
+def test_delta_variant_is_refused_if_it_is_read(delta: Lake) -> None:
+    encoded = {"metadata": b"\x01\x00\x00", "value": b"\x0c\x07"}
+    pq.write_table(pa.table({"n": [1], "v": [encoded], "nested": [[{"v": encoded}]]}), f"{delta.name}/a.parquet")
+    inner = {"type": "struct", "fields": [column("v", "variant")]}
+    nested = {"type": "array", "elementType": inner, "containsNull": True}
+    fields = [column("n", "long"), column("v", "variant"), column("nested", nested)]
+    delta_by_hand(delta, fields, {"a.parquet": {}}, ["variantType"])
+    assert delta.read(columns=["n"]) == [{"n": 1}]
+    with pytest.raises(SpecError, match=r"column nested has the type VARIANT.*Delta\(columns="):
+        delta.read(columns=["n", "nested"])
+    with pytest.raises(SpecError, match="column v has the type VARIANT"):
+        list(open_output(delta.name))
+    assert committer_at(delta.name).verify(delta.name).problems == []
 
 
 def test_iceberg_equality_deletes_are_refused(iceberg: Lake) -> None:

@@ -509,3 +509,30 @@ def test_trial_creates_a_table_but_does_not_change_one(lake: Lake) -> None:
 def test_run_inline_touches_no_table(lake: Lake, tmp_path: Path) -> None:
     job = jr.Job(map=lambda line: [{"day": line, "n": 1}], output_format=lake.format(partition_by=["day"]))
     assert run_inline(job, ["a"]) == ONE and list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("name", ["write.data.path", "write.folder-storage.path", "write.location-provider.impl"])
+def test_iceberg_table_with_its_data_elsewhere_is_refused(name: str, tmp_path: Path) -> None:
+    lake = Lake("iceberg", tmp_path)
+    lake.write([{"n": 1}])
+    job = lake.submit().run([{"n": 2}])
+    lake.table().transaction().set_properties({name: str(tmp_path / "elsewhere")}).commit_transaction()
+    with pytest.raises(SpecError, match=name):
+        lake.submit()
+    with pytest.raises(CommitRefused, match=name):
+        job.publish()
+    assert job.abort() == "withdrawn" and lake.read() == [{"n": 1}]
+
+
+def test_iceberg_table_with_only_its_metadata_elsewhere_is_written(tmp_path: Path) -> None:
+    """Nothing has created the table's directory yet."""
+    lake = Lake("iceberg", tmp_path)
+    catalog = lake.open_catalog()
+    catalog.create_namespace("shop")
+    properties = {
+        "write.metadata.path": str(tmp_path / "elsewhere"),
+        "write.data.path": f"file://{lake.location}/data/",
+    }
+    catalog.create_table(lake.name, pa.schema({"n": pa.int64()}), properties=properties)
+    lake.write([{"n": 1}])
+    assert lake.rows() == [{"n": 1}] and list(tmp_path.glob("elsewhere/snap-*.avro"))

@@ -241,7 +241,7 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
     if is_local(location):
         from jobrunner.commit.directory.checks import check_placement
 
-        if is_new:
+        if is_new or not os.path.lexists(location):  # With write.metadata.path, only data files create it.
             check_placement(location, request.inputs)
         elif not os.access(location, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {location}")

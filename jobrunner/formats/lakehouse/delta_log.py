@@ -4,6 +4,7 @@ deltalake commits whatever it is given, without looking at the files, and enforc
 therefore rejects every table whose rules go beyond types and nullability.
 """
 
+import json
 import os
 import re
 import time
@@ -132,7 +133,9 @@ class _DeltaSnapshot(Snapshot):
                         "read as it wrote them: partition the table by a string instead"
                     )
             files.append(ScanFile(url, action["size_bytes"], action["num_records"] or 0, constants, vector))
-        return make_scan([rebuild(field, self._stored_as) for field in self._schema], files)
+        declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
+        variants = [field["name"] for field in declared if _has_variant(field["type"])]
+        return make_scan([rebuild(field, self._stored_as) for field in self._schema], files, variants)
 
     def _stored_as(self, field: pa.Field) -> pa.Field:
         metadata = field.metadata or {}
@@ -238,6 +241,14 @@ class _DeltaSnapshot(Snapshot):
             )
             for action in old
         ]  # fmt: skip
+
+
+def _has_variant(declared: str | dict[str, Any]) -> bool:
+    if isinstance(declared, str):
+        return declared == "variant"
+    inner = [declared[key] for key in ("elementType", "keyType", "valueType") if key in declared]
+    inner += [field["type"] for field in declared.get("fields", ())]
+    return any(map(_has_variant, inner))
 
 
 def _marked(mark: Mark) -> CommitProperties:

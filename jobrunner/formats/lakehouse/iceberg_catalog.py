@@ -4,9 +4,12 @@ Every commit adds a snapshot, even if it has no files: a change of properties al
 """
 
 import contextlib
+import math
 import os
+import re
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
 from typing import Any, TypeVar
@@ -19,6 +22,7 @@ from pyiceberg.exceptions import (
     NamespaceAlreadyExistsError,
     NoSuchNamespaceError,
     NoSuchTableError,
+    ValidationError,
 )
 from pyiceberg.expressions import AlwaysTrue
 from pyiceberg.io import pyarrow as arrow_io
@@ -27,6 +31,7 @@ from pyiceberg.partitioning import PartitionSpec
 from pyiceberg.schema import Schema
 from pyiceberg.table import Table as IcebergTable
 from pyiceberg.table import Transaction
+from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
@@ -42,6 +47,7 @@ from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_a
 from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, with_only_ids
 from jobrunner.formats.lakehouse.table import (
     OVERWRITING,
+    Address,
     DataFile,
     Layout,
     Mark,
@@ -65,6 +71,10 @@ _CATALOG_FILE = "catalog.db"
 _MARK = "jobrunner.job."  # Followed by the job id.
 _JOB, _OUTCOME, _TRANSACTION = "jobrunner.job", "jobrunner.outcome", "jobrunner.transaction"  # In a snapshot's summary.
 _COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
+_REQUESTS_MAX = 16
+_UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
+_DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
+_LOCATION_PROVIDERS = ("write.location-provider.impl", "write.py-location-provider.impl")
 
 
 def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
@@ -147,6 +157,14 @@ class IcebergCatalog(Table):
             table = self._read(lambda: self._catalog.load_table(self.address.name))
         except (NoSuchTableError, NoSuchNamespaceError):
             return None
+        except (ValidationError, ValueError) as error:
+            match = _UNKNOWN_TYPE.search(str(error))
+            if match is None:
+                raise
+            raise SpecError(
+                f"{self.address} has, or once had, a column of the type {match['name'].upper()}, so pyiceberg cannot "
+                "load it: copy it to a table that has text or a struct instead"
+            ) from error
         table.io = StorageFileIO()  # The table's properties and the server may have chosen another implementation.
         return _IcebergSnapshot(self, table, version)
 
@@ -165,6 +183,7 @@ class IcebergCatalog(Table):
         if self._has_catalog() and self._has_namespace(namespace):
             schema = Schema(NestedField(1, "a", LongType()))
             staged = self._read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
+            _check_data_path(self.address, staged.table_metadata)  # The catalog may give properties to new tables.
             return canonical_url(url_of(staged.table_metadata.location))
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
             raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
@@ -218,6 +237,18 @@ class IcebergCatalog(Table):
         return "rejected" if isinstance(error, REJECTIONS) else "open"
 
 
+def _check_data_path(address: Address, metadata: TableMetadata) -> None:
+    """Raise SpecError if the table wants its data files elsewhere than in its own directory `data`."""
+    default = f"{url_of(metadata.location).rstrip('/')}/data"
+    for name in (*_DATA_PATHS, *_LOCATION_PROVIDERS):
+        value = metadata.properties.get(name)
+        if value and url_of(value).rstrip("/") != default:
+            raise SpecError(
+                f"{address} has {name}={shown_url(value)}, but jobrunner writes data files only to "
+                f"{shown_url(default)}: unset the property, or write to another table and merge it"
+            )
+
+
 def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
     schema = arrow_io.pyarrow_to_schema(layout.schema)
     fields = [
@@ -241,13 +272,22 @@ class _IcebergSnapshot(Snapshot):
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
 
-    def _live_files(self, content: manifest.ManifestContent) -> Iterator[manifest.DataFile]:
-        for listed in self._snapshot.manifests(self._table.io) if self._snapshot else ():
-            if listed.content == content:
-                yield from (entry.data_file for entry in listed.fetch_manifest_entry(self._table.io))
+    def _live_entries(self, content: manifest.ManifestContent) -> list[manifest.ManifestEntry]:
+        if self._snapshot is None:
+            return []
+        io = self._table.io
+        manifests = [listed for listed in self._snapshot.manifests(io) if listed.content == content]
+        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+            fetched = pool.map(lambda listed: listed.fetch_manifest_entry(io), manifests)
+            return [entry for entries in fetched for entry in entries]
 
-    def scan(self) -> Scan:
-        for file in self._live_files(manifest.ManifestContent.DELETES):
+    def _live_files(self) -> list[manifest.DataFile]:
+        return [entry.data_file for entry in self._live_entries(manifest.ManifestContent.DATA)]
+
+    def _index_deletes(self) -> DeleteFileIndex:
+        index = DeleteFileIndex()
+        for entry in self._live_entries(manifest.ManifestContent.DELETES):
+            file = entry.data_file
             is_equality = file.content == manifest.DataFileContent.EQUALITY_DELETES
             if is_equality or file.file_format != manifest.FileFormat.PARQUET:
                 kind = "equality deletes" if is_equality else f"deletes in {file.file_format.name.title()} files"
@@ -255,8 +295,13 @@ class _IcebergSnapshot(Snapshot):
                     f"{self._address} has {kind}, which jobrunner cannot apply: compact the table first, and remove "
                     "its dangling delete files"
                 )
-        scan = self._table.scan(snapshot_id=self._pinned)
-        schema, mapping = scan.projection(), self._table.name_mapping()
+            index.add_delete_file(entry, _partition_key(file))
+        return index
+
+    def scan(self) -> Scan:
+        index = self._index_deletes()
+        schema = self._table.scan(snapshot_id=self._pinned).projection()
+        mapping = self._table.name_mapping()
         for number in sorted(schema.field_ids):
             if schema.find_field(number).initial_default is not None:
                 column = schema.find_column_name(number)
@@ -267,7 +312,11 @@ class _IcebergSnapshot(Snapshot):
             number = int(field_id(field) or 0)
             return stored_as(field, None if names is None else names.get(number, []), number)
 
-        files = [self._scan_file(task.file, task.delete_files, schema) for task in scan.plan_files()]
+        files = []
+        for entry in self._live_entries(manifest.ManifestContent.DATA):
+            file = entry.data_file
+            deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
+            files.append(self._scan_file(file, deletes, schema))
         return make_scan([rebuild(field, change) for field in schema.as_arrow()], files)
 
     def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
@@ -299,15 +348,14 @@ class _IcebergSnapshot(Snapshot):
         check_no_plugin(self._address, table.properties)
         if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
+        _check_data_path(self._address, table.metadata)
         columns, partition = {field.field_id: field.name for field in table.schema().fields}, []
         for field in table.spec().fields:
             if field.source_id not in columns or isinstance(field.transform, UnknownTransform):
                 what = "a nested or dropped column" if field.source_id not in columns else "an unknown transform"
                 raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
-        files = (
-            self._live_files(manifest.ManifestContent.DATA) if mode in OVERWRITING and len(table.specs()) > 1 else ()
-        )
+        files = self._live_files() if mode in OVERWRITING and len(table.specs()) > 1 else []
         earlier = {file.spec_id for file in files} - {table.spec().spec_id}
         for field in (field for spec in sorted(earlier) for field in table.specs()[spec].fields):
             if field.source_id not in table.schema().field_ids:
@@ -332,7 +380,7 @@ class _IcebergSnapshot(Snapshot):
 
     def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
         check_no_plugin(self._address, self._table.properties)
-        old = list(self._live_files(manifest.ManifestContent.DATA)) if mode in OVERWRITING else []
+        old = self._live_files() if mode in OVERWRITING else []
         if mode == "overwrite_partitions":
             written = {_partition_record(file) for file in files}
             old = [file for file in old if file.partition in written]
@@ -378,6 +426,12 @@ def _unbounded_columns(footer: Any) -> Iterator[str]:
             found = column.statistics
             if found is not None and found.num_values and not found.has_min_max:
                 yield column.path_in_schema
+
+
+def _partition_key(file: manifest.DataFile) -> Record:
+    """Return a file's partition in a form that equals itself. See findings/iceberg_deletes_in_nan_partitions.sh."""
+    values = (file.partition[number] for number in range(len(file.partition)))
+    return Record(*("NaN" if isinstance(value, float) and math.isnan(value) else value for value in values))
 
 
 def _partition_record(file: DataFile) -> Record:

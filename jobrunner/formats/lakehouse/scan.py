@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.columnar import VARIANT, describe_undecoded
 from jobrunner.formats.inputs import InputSplit
 from jobrunner.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
 from jobrunner.formats.parquet_calendar import ParquetCalendar
@@ -47,6 +48,7 @@ class Scan(msgspec.Struct, frozen=True):
 
     encoded_schema: bytes
     files: list[ScanFile]
+    variants: tuple[str, ...] = ()  # The columns that contain a VARIANT in a Delta table.
 
     @property
     def stored_schema(self) -> pa.Schema:
@@ -62,7 +64,15 @@ class Scan(msgspec.Struct, frozen=True):
         schema = self.stored_schema
         if missing := [name for name in columns if name not in schema.names]:
             raise SpecError(f"columns: found {missing[0]!r}, allowed: {', '.join(schema.names)}")
-        return Scan(encode_schema(pa.schema(map(schema.field, columns))), self.files) if columns else self
+        if not columns:
+            return self
+        variants = tuple(name for name in self.variants if name in columns)
+        return Scan(encode_schema(pa.schema(map(schema.field, columns))), self.files, variants)
+
+    def check_decodable(self) -> None:
+        """Raise SpecError if the rows would contain the encoding of a value instead of the value."""
+        if self.variants:
+            raise SpecError(describe_undecoded(self.variants[0], type_name=VARIANT, format_name="Delta"))
 
 
 class _Split(msgspec.Struct, frozen=True):
@@ -72,9 +82,9 @@ class _Split(msgspec.Struct, frozen=True):
     cuts_groups: bool = False  # If the file has fewer row groups than shards, each reads a range of its rows.
 
 
-def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile]) -> Scan:
+def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: Sequence[str] = ()) -> Scan:
     """Return a scan whose order does not depend on the order in which the library listed the files."""
-    return Scan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url))
+    return Scan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url), tuple(variants))
 
 
 def stored_as(field: pa.Field, names: Sequence[str] | None, number: int | None = None) -> pa.Field:
@@ -101,8 +111,9 @@ def pack_deletions(is_kept: np.ndarray[Any, Any]) -> bytes:
 def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iterator[InputSplit]:
     """Divide large files and combine small ones, into splits of `split_bytes` or else into about `tasks` splits.
 
-    A split is named after its first file and `name`, the snapshot.
+    A split is named after its first file and `name`, the snapshot. Raises SpecError.
     """
+    scan.check_decodable()
     open_bytes = 0 if tasks else _OPEN_BYTES
     if tasks:
         split_bytes = max(1, -(-sum(file.bytes for file in scan.files) // tasks))
@@ -135,7 +146,8 @@ def read_split(data: bytes) -> Iterator[pa.RecordBatch]:
 
 
 def read_scan(scan: Scan) -> Iterator[pa.RecordBatch]:
-    """Yield the rows that are not deleted, with the scan's schema. Raises BadInput, OSError."""
+    """Yield the rows that are not deleted, with the scan's schema. Raises SpecError, BadInput, OSError."""
+    scan.check_decodable()
     return _read(_Split(scan))
 
 

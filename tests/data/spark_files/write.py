@@ -20,6 +20,8 @@ OLD_TYPES += " union all select null, null, array(null), null, null"
 # The second and third are both 01:30 in New York.
 ZONED = """select at, map('at', at) nested from values (timestamp'2024-07-01 12:00:00Z'),
     (timestamp'2024-11-03 05:30:00Z'), (timestamp'2024-11-03 06:30:00Z'), (timestamp'9999-12-31 00:00:00Z') t(at)"""
+NANOS = """select at, local, struct(at, local) both from (select timestamp'2024-07-01 12:00:00Z' at,
+    cast('2024-07-01 12:00:00' as timestamp_ntz(9)) local)"""
 
 scratch = tempfile.TemporaryDirectory()
 builder = SparkSession.builder.master("local[1]").config("spark.ui.enabled", "false")
@@ -41,6 +43,11 @@ def write(name, query, *, zone="UTC", **options):
 
 
 write("types.orc", TYPES)
+NESTED = "if(wait is null, null, named_struct('waits', map(wait, array(wait, null))))"
+write("types.parquet", f"select *, {NESTED} nested from ({TYPES})")
+write("variant.parquet", "select 1 id, parse_json('{\"a\": 7}') v, array(named_struct('v', parse_json('1'))) nested")
+spark.conf.set("spark.sql.timestampNanosTypes.enabled", "true")
+write("new-york-nanos.orc", NANOS, zone="America/New_York")
 write("time.orc", "select time'12:30:00.5' at", compression="lz4")
 write("old.orc", OLD, compression="snappy")
 write("old-proleptic.orc", OLD, compression="zlib", **{"orc.proleptic.gregorian": "true"})
