@@ -196,7 +196,7 @@ def test_inline_job_reports_the_rejection_although_it_keeps_its_files(rest: Gate
     rest.lake.write(OLD)
     rest.proxy.inject(Fault(deliveries=0, answer=403), is_commit, times=ALWAYS)
     job = jr.Job(map=lambda row: [row], output_format=rest.lake.format(mode="append"))
-    with pytest.raises(jr.JobFailed, match="the gateway's reason"):
+    with pytest.raises(jr.TaskError, match="the gateway's reason"):
         job.run(items=NEW, output=rest.lake.name, inline=True, settings={"output.retry_ms": 1})
 
 
