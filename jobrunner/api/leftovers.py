@@ -48,8 +48,9 @@ def clean_up_leftovers(
         _discard_killed(location, output, job)
         leftovers = [one for one in location.leftovers() if one.job != job]
         active = {one.job for one in leftovers if one.job and is_active(one.job)}
-        over = {one.job for one in leftovers if one.job and one.job not in active and location.delete_if_over(one.job)}
-        if over:  # Their unfinished uploads are gone too.
+        others = [one.job for one in leftovers if one.job and one.job not in active]
+        deleted = [other for other in others if _delete_if_over(location, other)]
+        if deleted:  # Their unfinished uploads are gone too.
             leftovers = [one for one in location.leftovers() if one.job != job]
     except (JobrunnerError, OSError) as error:
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
@@ -69,6 +70,14 @@ def _discard_killed(location: OutputLocation, output: str, job: JobId) -> None:
         if killed.is_unique or killed.job == job:
             location.discard(killed.job)
         forget_job(path)
+
+
+def _delete_if_over(location: OutputLocation, job: JobId) -> bool:
+    try:
+        return location.delete_if_over(job)
+    except (JobrunnerError, OSError) as error:  # The files may belong to another user. They are then reported.
+        logger.debug("job %s: cannot delete its leftovers: %s", job, error)
+        return False
 
 
 def _describe(leftover: Leftover, output: str) -> str:
