@@ -126,7 +126,7 @@ for name, value in EXPRESSIONS.items():
             if format == "csv":
                 texts[format][name] = spark.read.csv(f"csv/{name}", header=True).first().asDict()
             if format == "json":
-                texts[format][name] = json.loads(frame.toJSON().first())
+                texts[format][name] = json.loads(frame.selectExpr("to_json(struct(*))").first()[0])
         except Exception as error:
             print(format, name, str(error)[:100])
             unwritable[format].append(name)

@@ -74,7 +74,7 @@ _COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog
 _REQUESTS_MAX = 16
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
 _DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
-_LOCATION_PROVIDERS = ("write.location-provider.impl", "write.py-location-provider.impl")
+_JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
 
 
 def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
@@ -165,7 +165,6 @@ class IcebergCatalog(Table):
                 f"{self.address} has, or once had, a column of the type {match['name'].upper()}, so pyiceberg cannot "
                 "load it: copy it to a table that has text or a struct instead"
             ) from error
-        table.io = StorageFileIO()  # The table's properties and the server may have chosen another implementation.
         return _IcebergSnapshot(self, table, version)
 
     def _read(self, request: Callable[[], T]) -> T:
@@ -240,7 +239,7 @@ class IcebergCatalog(Table):
 def _check_data_path(address: Address, metadata: TableMetadata) -> None:
     """Raise SpecError if the table wants its data files elsewhere than in its own directory `data`."""
     default = f"{url_of(metadata.location).rstrip('/')}/data"
-    for name in (*_DATA_PATHS, *_LOCATION_PROVIDERS):
+    for name in (*_DATA_PATHS, _JAVA_LOCATION_PROVIDER):
         value = metadata.properties.get(name)
         if value and url_of(value).rstrip("/") != default:
             raise SpecError(
