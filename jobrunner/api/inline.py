@@ -106,7 +106,7 @@ class LocalJob:
                 schemas.update({file.output: file.schema for file in done.files if file.schema})
             return done
 
-        parents = {str(stage.name): [edge.source for edge in stage.inputs] for stage in plan.stages}
+        parents = {str(stage.name): [edge.source for edge in stage.edges] for stage in plan.stages}
         for stage in plan.stages:
             for partition in range(stage.tasks):
                 done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
@@ -185,7 +185,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobE
 
 
 def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStatus:
-    submit, labels = built.submit, built.submit.labels or {}
+    submit, labels = built.submit, built.submit.labels
     stages = [
         StageStatus(
             one.name, one.kind, one.tasks, local.done[one.name], 0, {}, edges=one.edges, label=labels.get(one.name, "")

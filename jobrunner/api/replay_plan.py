@@ -26,7 +26,7 @@ def plan_replay(
 
     With `job`, its functions replace the submitted ones. Raises SpecError if it does not fit the plan.
     """
-    history = _history(plan, stores) if plan.stage(attempt.stage).inputs else None
+    history = _history(plan, stores) if plan.stage(attempt.stage).edges else None
     if job is not None:
         plan, code = _with_code(plan, code, job, history)
     if plan.resume is None:

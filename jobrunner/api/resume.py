@@ -64,7 +64,7 @@ _PLAN_IGNORED = {
     "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume",
 }  # fmt: skip
 _STAGE_IGNORED = {
-    "name", "tasks", "reads", "edges", "locations", "first_split", "is_foldable", "step", "shuffle", "first_partition",
+    "name", "tasks", "locations", "first_split", "is_foldable", "step", "shuffle", "first_partition",
     "first_part",
 }  # fmt: skip
 _INPUT_IGNORED = {
@@ -292,7 +292,7 @@ class JobCodeFingerprints:
             fixed = code if stage.is_side else self._frames.get((name, source))
             reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
             frame = digest(settings, reducing, fixed and (fixed.parts, fixed.doubts and run))
-            parents = {edge.source for edge in stage.inputs}
+            parents = {edge.source for edge in stage.edges}
             variables = {
                 *code.variables,
                 *(each for one in fingerprints if one.stage in parents for each in one.variables),
@@ -336,7 +336,7 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
     shuffle = stage.shuffle
     own = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
     parts = {
-        "the place of the stage in the job": digest(own, stage.inputs),
+        "the place of the stage in the job": digest(own),
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.hash_version, shuffle.cuts, shuffle.sort_values),
     }

@@ -212,9 +212,7 @@ class IdleSlotsHint:
         """Show the suggestion if it applies to the latest status."""
         assert self._status is not None
         status = self._status
-        # Only the stages of a job that is not linear have edges.
-        is_graph = any(stage.edges for stage in status.stages)
-        readers = [stage for stage in status.stages if not stage.edges] if is_graph else status.stages[:1]
+        readers = [stage for stage in status.stages if not stage.edges]
         if status.resources != ResourceRequest() or not any(stage.running for stage in readers):
             return
         with contextlib.suppress(JobrunnerError, CancelledError):

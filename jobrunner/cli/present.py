@@ -19,6 +19,7 @@ from jobrunner.protocol.client import (
     JobHistory,
     JobStatus,
     StageStatus,
+    is_chain,
     limit_note_of,
     phases_of,
     without_phases,
@@ -175,6 +176,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     lines += [f"resources  {status.resources} for each task"] if str(status.resources) else []
     if status.finished_ms is not None:
         lines.append(f"finished   {rfc3339(status.finished_ms)}")
+    shows_links = not is_chain(status.stages)  # Otherwise the order of the lines shows them.
     for stage in status.stages:
         ends = ", ".join(f"{name} {count}" for name, count in stage.attempts.items() if count)
         lines.append(f"{stage.name:<10} {_stage_text(stage, named=False)}" + (f"; attempts: {ends}" if ends else ""))
@@ -182,7 +184,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
         lines += [f"{'':<10} {stage_totals(stage.name, status.counters)}"] if stage.label and stage.done else []
         links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
         links += [f"writes output {stage.output}"] if stage.output else []
-        lines += [f"{'':<10} {', '.join(links)}"] if links else []
+        lines += [f"{'':<10} {', '.join(links)}"] if links and shows_links else []
     lines += _skew_lines(status.skew) if status.skew else []
     for kind, phases in phases_of(status.counters).items():
         spent = ", ".join(f"{name} {one['us'] / 1e6:.1f}" for name, one in phases.items() if one.get("us", 0) >= 50_000)

@@ -25,7 +25,6 @@ from jobrunner.protocol.client import (
     StageSpec,
     SubmitJob,
     check_graph,
-    is_linear,
 )
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
@@ -251,7 +250,7 @@ def build_job(
     )
     plan = revise(msgspec.structs.replace(_with_blobs(plan, spools), seeds=seeds))
     plan_blob = encode_plan(plan)
-    foldable = _foldable_reducers(spec, plan)
+    foldable = max((stage.tasks for stage in plan.stages if stage.is_foldable), default=0)
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
@@ -270,18 +269,18 @@ def build_job(
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
         lock_service=settings.output.external_lock,
-        hosts=_host_rules(plan, settings),
-        large=_large_blobs(plan_blob, code, spools, settings.limits) or msgspec.UNSET,
+        rules=_host_rules(plan, settings),
+        large_blobs=_large_blobs(plan_blob, code, spools, settings.limits),
         keeps=_keeps(plan),
         labels={StageName(node.name): _shortened(node.label) for node in spec.stages},
     )
     return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit, spools)
 
 
-def _keeps(plan: JobPlan) -> Keeping | msgspec.UnsetType:
+def _keeps(plan: JobPlan) -> Keeping | None:
     if plan.resume is not None and plan.resume.checkpoint:
         return Keeping.CHECKPOINT
-    return Keeping.WORKERS if plan.resume is not None and plan.resume.bytes_max else msgspec.UNSET
+    return Keeping.WORKERS if plan.resume is not None and plan.resume.bytes_max else None
 
 
 def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
@@ -305,15 +304,6 @@ def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequ
 def _shortened(label: str) -> str:
     label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
     return label if len(label) <= _LABEL_CHARS_MAX else f"{label[: _LABEL_CHARS_MAX - 3]}..."
-
-
-def _foldable_reducers(spec: JobSpec, plan: JobPlan) -> int:
-    """Return the task count of the largest stage whose skewed partitions may be split, or 0 if there is none."""
-    if not is_linear(plan.stages):
-        return max((stage.tasks for stage in plan.stages if stage.is_foldable), default=0)
-    # The rule of a linear job applies to all its reduce stages. The partition of bad records has no values to fold.
-    can_split = len(spec.stages) == 2 and spec.stages[-1].has_builtin_reducer and not plan.input.keeps_bad_records
-    return plan.stages[-1].tasks if can_split else 0
 
 
 def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
@@ -362,7 +352,8 @@ def build_plan(
                 "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
             )
         if spec.has_reduce and not has_side_partitions:  # Otherwise the side stage writes them.
-            stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1)
+            # The additional partition has no values to fold.
+            stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1, is_foldable=False)
     stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
     if has_side_partitions:
         stages = _with_side_stages(spec, stages)
@@ -442,8 +433,8 @@ def _regrouped_stages(spec: JobSpec) -> set[str]:
 def build_stages(spec: JobSpec, split_counts: Mapping[str, int], regrouped: Collection[str] = ()) -> list[StageSpec]:
     """Return the stage graph with its task counts. Raise SpecError if it is invalid.
 
-    `split_counts` has the number of splits of each stage without parents. A linear job gets the encoding that masters
-    of every log level understand. The `regrouped` stages are not final, and need `_with_write_stages`.
+    `split_counts` has the number of splits of each stage without parents. The `regrouped` stages are not final, and
+    need `_with_write_stages`.
     """
     stages: dict[str, StageSpec] = {}
     splits = 0
@@ -463,13 +454,7 @@ def build_stages(spec: JobSpec, split_counts: Mapping[str, int], regrouped: Coll
         splits += 0 if node.parents else tasks
     graph = list(stages.values())
     check_graph(graph)
-    if regrouped:
-        return [msgspec.structs.replace(one, final=one.final and one.name not in regrouped) for one in graph]
-    has_side_stages = bool(spec.named_outputs) and len(graph) > 1
-    if has_side_stages or any(one.parents != (before.name,) or one.broadcasts for before, one in pairwise(spec.stages)):
-        return graph
-    previous = [StageName(""), *(stage.name for stage in graph)]
-    return [StageSpec(one.name, one.kind, one.tasks, one.final, previous[at]) for at, one in enumerate(graph)]
+    return [msgspec.structs.replace(one, final=one.final and one.name not in regrouped) for one in graph]
 
 
 def _stage_plans(

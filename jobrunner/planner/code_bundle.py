@@ -21,15 +21,6 @@ from jobrunner.functions.rate_limit import CallLimits
 MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
 _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
 
-_MOVED_MODULES = {
-    "jobrunner.shuffle.decorators": "jobrunner.functions.decorators",
-    "jobrunner.shuffle.reducers": "jobrunner.functions.reducers",
-    "jobrunner.shuffle.total_order": "jobrunner.functions.total_order",
-    "jobrunner.spec.formats": "jobrunner",
-    "jobrunner.worker.context": "jobrunner.functions.context",
-    "jobrunner.worker.word_count": "jobrunner.words",
-}
-
 
 class StepCode(msgspec.Struct, frozen=True):
     """The functions of one step. A built-in reducer is stored as is."""
@@ -93,15 +84,8 @@ class Bundle(msgspec.Struct, frozen=True):
 
         The caller must first add `sys_path` to sys.path and make `modules` importable.
         """
-        steps: list[StepCode] = _BundleUnpickler(io.BytesIO(self.pickled)).load()
+        steps: list[StepCode] = pickle.loads(self.pickled)
         return steps
-
-
-class _BundleUnpickler(pickle.Unpickler):
-    """Also loads the bundles of older clients, which name jobrunner's functions and classes by their old modules."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        return super().find_class(_MOVED_MODULES.get(module, module), name)
 
 
 def pickle_code(value: Any) -> bytes:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, takewhile
 from operator import sub
-from typing import Any
 
 import msgspec
 
@@ -21,7 +20,7 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
 from jobrunner.protocol.client import EdgeKind, StageSpec
-from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
+from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath
 from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import (
     CommitPlan,
@@ -141,7 +140,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     @property
     def one_to_one(self) -> list[StageName]:
         """The parents of which each task reads one task."""
-        return [edge.source for edge in self.inputs if edge.kind is EdgeKind.ONE_TO_ONE]
+        return [edge.source for edge in self.edges if edge.kind is EdgeKind.ONE_TO_ONE]
 
     @property
     def spec(self) -> StageSpec:
@@ -281,37 +280,7 @@ def encode_plan(plan: JobPlan) -> bytes:
 
 def decode_plan(data: bytes) -> JobPlan:
     """Decode a plan. Raise CorruptData or msgspec.MsgspecError if the data is invalid."""
-    inflated = _inflate(data)
-    try:
-        return _decoder.decode(inflated)
-    except msgspec.ValidationError:
-        fields = msgspec.msgpack.decode(inflated)
-        if not isinstance(fields, dict) or not fields.keys() >= {"stages", "publish_tries_max", "retry_ms"}:
-            raise
-    # Workers are upgraded before clients, so they still receive plans in older layouts.
-    _upgrade_settings(fields)
-    if fields.keys() >= {"shuffle", "input"}:
-        _upgrade_linear_plan(fields)
-    return _decoder.decode(_encoder.encode(fields))
-
-
-def _upgrade_settings(fields: dict[str, Any]) -> None:
-    """Convert a plan that has single settings instead of their sections."""
-    fields["output_settings"] = {
-        "publish_attempts_max": fields.pop("publish_tries_max"),
-        "retry_ms": fields.pop("retry_ms"),
-    }
-    fields["storage"] = {"config_dir": fields.pop("storage_config_dir", "")}
-
-
-def _upgrade_linear_plan(fields: dict[str, Any]) -> None:
-    """Convert a plan from before stage graphs."""
-    shuffles = [fields.pop("shuffle"), *fields.pop("later_shuffles", ())]
-    fields["sources"] = [fields.pop("input"), *fields.pop("more_inputs", ())]
-    step = -1
-    for stage in fields["stages"]:
-        step += stage["kind"] == TaskKind.MAP
-        stage |= {"step": step, "shuffle": shuffles[step]}
+    return _decoder.decode(_inflate(data))
 
 
 def blob_hash(data: bytes) -> Hash:

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
+from itertools import pairwise
 from typing import Annotated
 
 import msgspec
@@ -73,43 +74,35 @@ class Edge(Value, frozen=True):
 
 
 class StageSpec(Value, frozen=True, omit_defaults=True):
-    """A node of a job's stage graph. Attempts of a `final` stage write output files; all others write block files.
-
-    A linear job uses only the fields up to `locations`, which masters below log level 4 understand. Use `inputs`, which
-    hides the difference between the two encodings.
-    """
+    """A node of a job's stage graph. Attempts of a `final` stage write output files; all others write block files."""
 
     name: StageName
     kind: TaskKind  # MAP or REDUCE. The masters add stages of kind MERGE.
     tasks: Positive
     final: bool
-    reads: StageName = StageName("")  # The previous stage of a linear job.
-    locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits. Log level 1 lacks this field.
-    edges: tuple[Edge, ...] = ()  # Replaces `reads` in a job that is not linear.
+    edges: tuple[Edge, ...] = ()  # The incoming ones.
+    locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits.
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
-    is_foldable: bool = False  # Skewed partitions may be split. A linear job sets only `SubmitJob.split`.
-
-    @property
-    def inputs(self) -> tuple[Edge, ...]:
-        """The incoming edges."""
-        if not self.reads:
-            return self.edges
-        return (Edge(self.reads, EdgeKind.ONE_TO_ONE if self.kind == TaskKind.MAP else EdgeKind.SHUFFLE),)
+    is_foldable: bool = False  # Skewed partitions may be split.
 
     @property
     def reads_splits(self) -> bool:
         """True if the stage's records come from the job's input. It may still have broadcast edges."""
-        return not self.reads and (not self.edges or all(edge.kind == EdgeKind.BROADCAST for edge in self.edges))
+        return all(edge.kind == EdgeKind.BROADCAST for edge in self.edges)
 
 
-def is_linear(stages: Sequence[StageSpec]) -> bool:
-    """Return whether the stages use none of the fields that need log level 4."""
-    return not any(one.edges or one.first_split or one.output != MAIN_OUTPUT or one.is_foldable for one in stages)
+def is_chain(stages: "Sequence[StageSpec] | Sequence[StageStatus]") -> bool:
+    """Return whether each stage after the first reads only the one before it, and not by a broadcast."""
+    declared = [stage for stage in stages if stage.kind is not TaskKind.MERGE]
+    for before, stage in pairwise(declared):
+        if stage.edges not in ((Edge(before.name, EdgeKind.SHUFFLE),), (Edge(before.name, EdgeKind.ONE_TO_ONE),)):
+            return False
+    return True
 
 
 def check_graph(stages: Sequence[StageSpec]) -> None:
-    """Raise SpecError unless the stages of a non-linear job are a valid graph, in topological order.
+    """Raise SpecError unless the stages are a valid graph, in topological order.
 
     The state machine applies this check, so changing its rules needs a new log level.
     """
@@ -138,7 +131,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
 def _check_node(stage: StageSpec, splits_before: int) -> None:
     kinds = {edge.kind for edge in stage.edges} - {EdgeKind.BROADCAST}
     allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE},)}
-    if stage.reads or kinds not in allowed.get(stage.kind, ()):
+    if kinds not in allowed.get(stage.kind, ()):
         raise SpecError(
             f"stage {stage.name}: found kind {stage.kind} with edges [{', '.join(sorted(kinds))}], allowed: a map with "
             "input splits or one-to-one edges, or a reduce with shuffle edges"
@@ -167,9 +160,6 @@ class HostRules(Value, frozen=True):
     losses_max: Positive = 8
     access_timeout_ms: Natural = 300_000
     commit_timeout_ms: Natural = 3_600_000
-
-
-_DEFAULT_RULES = HostRules()
 
 
 class Keeping(StrEnum):
@@ -214,20 +204,11 @@ class SubmitJob(
     speculative_max: Natural = 10  # Limit on speculative attempts.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
-    hosts: HostRules | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 3, and by older clients.
-    large: tuple[LargeBlob, ...] | msgspec.UnsetType = msgspec.UNSET  # Unset if there are none. From log level 4.
-    keeps: Keeping | msgspec.UnsetType = msgspec.UNSET  # Unset below log level 4, and if the job keeps nothing.
-    # The user's functions in each stage, for display. The masters also total these stages' rows. Needs log level 4.
-    labels: dict[StageName, str] | msgspec.UnsetType = msgspec.UNSET
-
-    @property
-    def large_blobs(self) -> tuple[LargeBlob, ...]:
-        """The blobs outside the replicated state. They may include the plan."""
-        return self.large or ()
-
-    @property
-    def rules(self) -> HostRules:
-        return self.hosts or _DEFAULT_RULES
+    rules: HostRules = HostRules()
+    large_blobs: tuple[LargeBlob, ...] = ()  # The blobs outside the replicated state. They may include the plan.
+    keeps: Keeping | None = None  # None: the job keeps no finished work.
+    # The user's functions in each stage, for display. The masters also total these stages' rows.
+    labels: dict[StageName, str] = msgspec.field(default_factory=dict)
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
@@ -286,7 +267,6 @@ class StageStatus(Value, frozen=True, omit_defaults=True):
     attempts: dict[str, int]  # Counts of "started", "failed", "lost", "superseded", and of each EndCause.
     # Histogram of finished attempts' durations: bucket N covers [2^(N-1), 2^N) ms.
     run_times: tuple[int, ...] = ()
-    # The next two are empty for linear jobs and in job lists, because older clients reject them.
     edges: tuple[Edge, ...] = ()
     output: str = ""  # The output that a final stage writes.
     label: str = ""  # As in SubmitJob. Empty in job lists.
@@ -557,12 +537,6 @@ class ConsensusInfo(Value, frozen=True):
     preferred_leaders: list[int]
 
 
-def implied_consensus(masters: list[MasterInfo]) -> ConsensusInfo:
-    """Return the quorums of older masters, which state none. They do not say if a master that is down is a learner."""
-    voters = sum(master.role != "learner" for master in masters)
-    return ConsensusInfo("raft", voters, voters // 2 + 1, voters // 2 + 1, [])
-
-
 class ClusterInfo(Message, frozen=True, omit_defaults=True):
     cluster_id: str
     leader: int | None
@@ -570,7 +544,7 @@ class ClusterInfo(Message, frozen=True, omit_defaults=True):
     masters: list[MasterInfo]
     workers: list[WorkerInfo]
     jobs: dict[str, int]
-    consensus: ConsensusInfo | None = None  # Omitted by and for versions that have only Raft.
+    consensus: ConsensusInfo
 
 
 class GetMember(Message, frozen=True):

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 
 from jobrunner.clock import rfc3339
-from jobrunner.protocol.client import ClusterEventLog, ClusterInfo, ConsensusInfo, implied_consensus
+from jobrunner.protocol.client import ClusterEventLog, ClusterInfo, ConsensusInfo
 from jobrunner.protocol.locks import LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import Message, Value
 from jobrunner.protocol.views import DEPRECATED, Time, View
@@ -192,7 +192,7 @@ class ClusterView(View, frozen=True):
 
 
 def cluster_view(info: ClusterInfo) -> ClusterView:
-    consensus = consensus_view(info.consensus or implied_consensus(info.masters))
+    consensus = consensus_view(info.consensus)
     return msgspec.convert(msgspec.structs.asdict(info) | {"consensus": consensus}, ClusterView, from_attributes=True)
 
 

@@ -33,10 +33,6 @@ class SplitLocations(Value, frozen=True):
         hosts = self.hosts
         return [hosts[n - 1] for n in _ROW.unpack_from(self.rows, partition * _ROW.size) if 0 < n <= len(hosts)]
 
-    def private_host(self, partition: int) -> DataHost | None:
-        """Return the host that stores a split on storage that other hosts may be unable to read, if any."""
-        return next((host for host in self.of(partition) if host.is_private), None)
-
 
 class _EncodedLocations(msgspec.Struct):
     hosts: msgspec.Raw

@@ -153,7 +153,7 @@ class OutputFile(Value, frozen=True, omit_defaults=True):
     checksum: str  # "algorithm:hex", such as "crc32:0a1b2c3d".
     types: str = ""  # Column types of keys and values as JSON. "" if the format does not separate the two.
     schema: str = ""  # Column types of a table as JSON. All tables of an output must share one schema.
-    count: int = 0  # If not 0, this is a summary of so many files (see commit/listing.py). Needs log level 4.
+    count: int = 0  # If not 0, this is a summary of so many files (see commit/listing.py).
 
 
 class HostInfo(Value, frozen=True):

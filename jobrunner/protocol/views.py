@@ -62,9 +62,8 @@ class StageView(View, frozen=True):
     `attempts` counts attempts: "started", "failed", "lost" (with their worker), "superseded" (another attempt of the
     task finished first), and each end cause. `run_s` is null until an attempt has succeeded.
 
-    `edges` lists the stages that this one reads, and `output` names the output that it writes. Both are empty in job
-    lists, and for a linear job, where each stage reads the previous one. `reused` counts the finished tasks whose
-    output comes from an earlier run.
+    `edges` lists the stages that this one reads, and `output` names the output that it writes. `reused` counts the
+    finished tasks whose output comes from an earlier run.
 
     `label` names the user's functions in the stage. `rows` and `bytes` total what its finished tasks have written,
     after combining, and `input_rows` and `input_bytes` what they have read of the job's input. All five are null in job

@@ -289,15 +289,14 @@ class CallsReserved(Message, frozen=True):
 # --- master to agent (pushed) ----------------------------------------------------------------------------------------
 
 CHAINED_MAX = 16  # Attempts that may be chained to one attempt. Their tokens directly follow its token.
-OLD_CHAINED_MAX = 3  # The limit supported by masters at log level 1 and by workers of that version.
 
 
 class EdgeInput(Value, frozen=True, array_like=True):
-    """The map output that an attempt reads over one edge. `version` and `share` are as in Start."""
+    """The map output that an attempt reads over one edge."""
 
     stage: StageName
-    version: int = 0
-    share: Share | None = None
+    version: int = 0  # The minimum version of that stage's outputs.
+    share: Share | None = None  # The part of the outputs to read. None: its own partition of every output.
     is_broadcast: bool = False
 
 
@@ -326,25 +325,17 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     token: Token
     kind: TaskKind
     plan: Hash
-    reads: StageName = StageName("")  # In a linear job, the stage whose output it reads. See `inputs`.
-    version: int = 0  # Minimum version of the upstream outputs.
-    share: Share | None = None  # The part of the outputs to read. None: its own partition of every output.
+    inputs: tuple[EdgeInput, ...] = ()  # The map output that it reads, in the order of its stage's edges.
     schema: str = ""  # Tables only: the schema of the tables already sealed.
     size: AttemptSize = AttemptSize()
     after: Token = Token(0)  # Start once the attempt with this token succeeds on this worker; drop otherwise.
-    check: int | None = None  # The paths to check first. None: the masters are too old to understand denials.
-    edges: tuple[EdgeInput, ...] = ()  # Replaces `reads`, `version` and `share` in a job that is not linear.
+    check: int = 0  # The paths to check first, as a bit mask.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # Copy its output if possible, instead of running the task again.
 
     @property
     def schema_bytes(self) -> int:
         return sum(len(schema.encode()) for schema in (self.schema, *self.schemas.values()))
-
-    @property
-    def inputs(self) -> tuple[EdgeInput, ...]:
-        """The map output that the attempt reads, in the order of its stage's edges."""
-        return (EdgeInput(self.reads, self.version, self.share),) if self.reads else self.edges
 
 
 class Stop(Value, tag=True, frozen=True):

@@ -137,7 +137,7 @@ def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
 
     for stage in run.stages:
         single = [keys[parent] for parent in stage.one_to_one]
-        whole = digest([keys[edge.source] for edge in stage.inputs if edge.kind is not EdgeKind.ONE_TO_ONE])
+        whole = digest([keys[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE])
         keys[stage.name] = []
         for partition in range(stage.tasks):
             code, uses_position = of_stage(stage.name, _source_of(run, stage, partition))
@@ -199,11 +199,11 @@ class _Matcher:
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage, after those of its parents."""
         keys, kept, result = self._keys[stage.name], self._kept.get(stage.name, {}), StageMatch()
-        inherited = set[str]().union(*(self._reads[edge.source] for edge in stage.inputs))
+        inherited = set[str]().union(*(self._reads[edge.source] for edge in stage.edges))
         reads = self._reads[stage.name] = set(inherited)
-        result.opened = result.opened.union(*(self._opened[edge.source] for edge in stage.inputs))
+        result.opened = result.opened.union(*(self._opened[edge.source] for edge in stage.edges))
         opened = self._opened[stage.name] = set(result.opened)
-        follows_doubt = any(edge.source in self._doubtful for edge in stage.inputs)
+        follows_doubt = any(edge.source in self._doubtful for edge in stage.edges)
         if follows_doubt or any(task.record.doubt for tasks in kept.values() for task in tasks):
             self._doubtful.add(stage.name)
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
@@ -292,7 +292,7 @@ def _mixed_stages(run: Run) -> set[str]:
     """Return the stages of a run that read output of earlier code, directly or not."""
     kept, mixed = {one.stage for one in run.earlier_code}, set[str]()
     for stage in run.stages:
-        if any(edge.source in kept or edge.source in mixed for edge in stage.inputs):
+        if any(edge.source in kept or edge.source in mixed for edge in stage.edges):
             mixed.add(stage.name)
     return mixed
 

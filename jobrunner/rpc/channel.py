@@ -40,8 +40,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
     name: str  # Display name, such as "worker-2".
     expects: str = ""  # The expected server identity, or "" for any.
     address: str = ""  # A calling master's listen address, for servers that do not know it yet.
-    # The caller's protocol and commit quorum, which are checked only for masters. None if its version has only Raft.
-    consensus: tuple[str, int] | None = None
+    # The caller's protocol and commit quorum, which are checked only for masters.
+    consensus: tuple[str, int] = ("raft", 0)
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
@@ -54,7 +54,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
     name: str
 
 
-class Rejection(msgspec.Struct, frozen=True, tag="turned", tag_field="type"):
+class Rejection(msgspec.Struct, frozen=True, tag="rejection", tag_field="type"):
     """Handshake response that rejects the caller. The rejection is permanent unless `for_now` is set."""
 
     reason: str

@@ -72,7 +72,6 @@ class Peer(msgspec.Struct, frozen=True):
     name: str
     address: str
     reached_at: str = ""  # A master's advertised listen address.
-    has_only_raft: bool = False  # A caller whose version predates the choice of a consensus protocol.
 
     def __str__(self) -> str:
         return f"{self.name or self.role} at {self.address}"

@@ -202,7 +202,7 @@ class RpcServer:
             await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
             return None
         await wire.socket.send_bytes(msgspec.msgpack.encode(self._welcome))
-        return Peer(hello.role, hello.identity, hello.name, address, hello.address, hello.consensus is None)
+        return Peer(hello.role, hello.identity, hello.name, address, hello.address)
 
     def _is_full(self) -> bool:
         """Return whether clients use half of the file descriptors. The rest are for masters, workers and files."""
@@ -229,7 +229,7 @@ class RpcServer:
             return f"this is {own.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
         # The protocols share their replication messages, so a master would follow a leader elected under other rules.
         consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
-        callers = hello.consensus or ("raft", 0)
+        callers = hello.consensus
         if hello.role in ("master", "bulk") and callers != consensus:
             return f"cluster.consensus and cluster.commit_quorum are {consensus} here, but {callers} at the caller"
         return ""

@@ -40,7 +40,7 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
     """Seed the global and adopted generators for a task. `seeds` come from `draw_seeds`."""
     global _task, _seed
     _task = task
-    for_random, for_numpy = seeds or (task.job, task.job)  # Plans from older clients have no seeds.
+    for_random, for_numpy = seeds or (task.job, task.job)  # A sample of the input has no seeds.
     random.seed(_seed := _derive(for_random))
     _finder.seed = struct.unpack("4I", _derive(f"numpy {for_numpy}").to_bytes(16))
     numpy_random: Any = sys.modules.get(_NUMPY)

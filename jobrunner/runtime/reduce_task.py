@@ -58,7 +58,7 @@ def _write_side_partition(
 ) -> OutputDone | MapDone:
     """Write rows and bad records from the previous stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
-    first_partition = plan.stage(stage.inputs[0].source).side_partitions if stage.is_side else 0
+    first_partition = plan.stage(stage.edges[0].source).side_partitions if stage.is_side else 0
     fetched = fetch_input(run, stage.shuffle, task, first_partition=first_partition)
     on_fetched()
     stopwatch.switch("reduce")

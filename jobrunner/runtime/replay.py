@@ -84,11 +84,11 @@ class LocalAttempts:
     def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapDone | OutputDone:
         """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
         spec = self._specs[attempt.stage]
-        edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.inputs)
+        edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.edges)
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
         others, token = dict(schemas or {}), Token(next(self._tokens))
         schema = others.pop(spec.output, "")
-        start = Start(attempt, token, spec.kind, blob_hash(b""), schema=schema, edges=edges, schemas=others)
+        start = Start(attempt, token, spec.kind, blob_hash(b""), schema=schema, inputs=edges, schemas=others)
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,

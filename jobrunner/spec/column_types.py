@@ -7,7 +7,7 @@
     "json"                               dicts, lists, strings and numbers, as decoded from JSON
     "mixed"                              values whose type cannot be recovered from their text
 
-A schema of pairs is a list of the key's and the value's type. A schema of rows (log level 4) is a dict type whose keys
+A schema of pairs is a list of the key's and the value's type. A schema of rows is a dict type whose keys
 keep their order. It may also have sized numbers, such as "int32" and "float32", and "arrow NAME DATA" for any other
 Arrow type.
 

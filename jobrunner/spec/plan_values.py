@@ -136,7 +136,7 @@ class OutputPlan(PlanValue, frozen=True):
     )
     hides_parts: bool = False  # Attempts write files under hidden names. Older workers could not publish those.
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
-    formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest. Older clients send none.
+    formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest.
     is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
     limit: int = 0  # The job is a trial, which reads only this many records of each input.
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.

@@ -58,6 +58,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.spec.settings import Settings
+from tests.support.stage_graphs import shuffle_from
 
 JOB = job_id_from_number(1)
 HOST = HostInfo("host", "boot", "pids")
@@ -134,7 +135,9 @@ class Cluster:
         self.propose(PutChunk(blob_hash(b"plan"), 0, 4, b"plan"))
         stages = [StageSpec(StageName("map"), TaskKind.MAP, tasks, final=map_only)]
         if not map_only:
-            stages.append(StageSpec(StageName("reduce"), TaskKind.REDUCE, 1, final=True, reads=StageName("map")))
+            stages.append(
+                StageSpec(StageName("reduce"), TaskKind.REDUCE, 1, final=True, edges=shuffle_from(StageName("map")))
+            )
         self._map_only = map_only
         plan = Hash(blob_hash(b"plan"))
         job = job_id_from_number(number + 1)

@@ -14,7 +14,6 @@ from dataclasses import replace
 from hashlib import sha256
 from random import Random
 
-from jobrunner.master.state.commands import LEVEL
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
 from tests.simulation.consensus.faults import Faults
@@ -41,10 +40,9 @@ def play_paxos(seed: int) -> ConsensusWorld:
     return world
 
 
-def play_control(seed: int, variant: Variant = RAFT, *, notices: bool = False, level: int = 0) -> ControlWorld:
-    """Simulate the control plane, then check that every job ends. Every fourth seed uses the oldest log level."""
+def play_control(seed: int, variant: Variant = RAFT, *, notices: bool = False) -> ControlWorld:
+    """Simulate the control plane, then check that every job ends."""
     world = ControlWorld(seed, variant, notices=notices)
-    world.level = level or (LEVEL if seed % 4 else 1)
     world.play_all()
     world.finish()
     assert not world.stopped, f"healthy masters were ordered to stop: {world.stopped}"
@@ -58,7 +56,6 @@ def play_control_on_paxos(seed: int) -> ControlWorld:
 def play_hosts(seed: int) -> ControlWorld:
     """Simulate separate hosts, some of which permanently lack paths or links."""
     world = ControlWorld(seed, hosts=True)
-    world.level = LEVEL
     world.play_all()
     world.finish(HOSTS_BOUND_US)
     return world

@@ -20,6 +20,7 @@ from jobrunner.protocol.client import (
     AttemptList,
     BlobsHeld,
     ClusterInfo,
+    ConsensusInfo,
     FindJobs,
     GetAttempts,
     GetCluster,
@@ -178,6 +179,7 @@ def cluster_info(slots: int = 3) -> ClusterInfo:
         cluster_id="c" * 32,
         leader=1,
         epoch=4,
+        consensus=ConsensusInfo("raft", voters=3, commit_quorum=2, election_quorum=2, preferred_leaders=[]),
         masters=[
             MasterInfo(0, "a" * 32, "127.0.0.1:1", 11, "follower", 4, 9, 9),
             MasterInfo(1, "b" * 32, "127.0.0.1:2", None, "down", 3, 0, 0),

@@ -43,6 +43,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from tests.support.master_invariants import check_state
+from tests.support.stage_graphs import shuffle_from
 
 HOST = HostInfo("h", "b", "n")
 JOB = job_id_from_number(7)
@@ -92,7 +93,7 @@ class FakeCluster:
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, maps, final=not reduces)]
         if reduces:
-            stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, reads=MAP))
+            stages.append(StageSpec(REDUCE, TaskKind.REDUCE, reduces, final=True, edges=shuffle_from(MAP)))
         plan, code = blob_hash(b"plan" + job.encode()), blob_hash(b"code")
         submit = SubmitJob(job, "wc", output, plan, code, stages, more.get("failures_max", 4), 1, resources=resources,
                            lock_service=lock_service)  # fmt: skip

@@ -12,6 +12,7 @@ from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIMES, Stage, TaskEvent
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind
+from tests.support.stage_graphs import shuffle_from
 
 LARGE_JOB = job_id_from_number(1)
 MAPS, REDUCES = StageName("map"), StageName("reduce")
@@ -48,7 +49,7 @@ def submit_job(state: MasterState, id: JobId, maps: int, reduces: int) -> None:
     apply(state, PutChunk(blob_hash(data), 0, len(data), data))
     stages = [
         StageSpec(MAPS, TaskKind.MAP, maps, final=False),
-        StageSpec(REDUCES, TaskKind.REDUCE, reduces, final=True, reads=MAPS),
+        StageSpec(REDUCES, TaskKind.REDUCE, reduces, final=True, edges=shuffle_from(MAPS)),
     ]
     submit = SubmitJob(id, "large", f"/out/{id}", blob_hash(data), blob_hash(data), stages, 4, 1, user="etl")
     apply(state, Submit(submit))

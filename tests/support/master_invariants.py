@@ -206,7 +206,7 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
         yield f"{job.submit.job}: {job.phase} but no task is running or assignable"
     for stage in job.stages.values() if job.phase == JobPhase.RUNNING else ():
-        for edge in () if stage.complete else stage.spec.inputs:
+        for edge in () if stage.complete else stage.spec.edges:
             maps = job.stages[edge.source]
             gone = [
                 partition

@@ -17,6 +17,24 @@ def stage(name: str, tasks: int, *edges: tuple[str, EdgeKind], output: str = "",
     )  # fmt: skip
 
 
+def shuffle_from(source: str) -> tuple[Edge]:
+    return (Edge(StageName(source), SHUFFLE),)
+
+
+def one_to_one_from(source: str) -> tuple[Edge]:
+    return (Edge(StageName(source), ONE_TO_ONE),)
+
+
+def chain_of(*stages: tuple[str, TaskKind, int]) -> list[StageSpec]:
+    """Return stages that each read the previous one, given the name, kind and number of tasks of each."""
+    chain: list[StageSpec] = []
+    for name, kind, tasks in stages:
+        edges = [(chain[-1].name, SHUFFLE if kind is TaskKind.REDUCE else ONE_TO_ONE)] if chain else []
+        is_last = len(chain) == len(stages) - 1
+        chain.append(stage(name, tasks, *edges, output=MAIN_OUTPUT if is_last else ""))
+    return chain
+
+
 def diamond(splits: int, reduces: int) -> list[StageSpec]:
     return [
         stage("source", splits),

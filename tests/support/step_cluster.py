@@ -1,19 +1,20 @@
 """A fake cluster that runs a job with several steps."""
 
 from jobrunner.ids import StageName
-from jobrunner.master.state.commands import GRAPH_LEVEL, EndSession, PutChunk, RaiseLevel, Submit
+from jobrunner.master.state.commands import EndSession, PutChunk, Submit
 from jobrunner.master.state.tasks import DIGEST_MASK, Stage
 from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import StageSpec, SubmitJob, is_linear
+from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import OutputFile, Share, SplitRule, TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone, Start, Verdict, combine_digests
 from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.stage_graphs import one_to_one_from, shuffle_from
 
 STAGES = [
     StageSpec(StageName("1-map"), TaskKind.MAP, 4, False),
-    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, StageName("1-map")),
-    StageSpec(StageName("2-map"), TaskKind.MAP, 2, False, StageName("1-reduce")),
-    StageSpec(StageName("2-reduce"), TaskKind.REDUCE, 2, True, StageName("2-map")),
+    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, shuffle_from("1-map"), is_foldable=True),
+    StageSpec(StageName("2-map"), TaskKind.MAP, 2, False, one_to_one_from("1-reduce")),
+    StageSpec(StageName("2-reduce"), TaskKind.REDUCE, 2, True, shuffle_from("2-map"), is_foldable=True),
 ]
 
 
@@ -22,8 +23,6 @@ class Chain(FakeCluster):
 
     def __init__(self, stages: list[StageSpec] = STAGES, split: SplitRule | None = None) -> None:
         super().__init__()
-        if not is_linear(stages):
-            self.propose(RaiseLevel(GRAPH_LEVEL))
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))

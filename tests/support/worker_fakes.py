@@ -24,6 +24,7 @@ from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
+    EdgeInput,
     Ended,
     Failed,
     GetMapOutputs,
@@ -54,6 +55,7 @@ from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSectio
 from jobrunner.worker.daemon.agent import Agent
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.process.forkserver import ForkServerHandle
+from tests.support.stage_graphs import shuffle_from
 
 CLUSTER, TOKEN = "c" * 32, "secret"
 DEADLINE_S = 60.0
@@ -101,7 +103,11 @@ class FakeJob:
         self.code = pack_code(Bundle(pickle_code([step]), sys_path or [], python, reuse_processes=reuse_processes))
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
-            stages.append(StageSpec(StageName("reduce"), TaskKind.REDUCE, reducers, final=True, reads=StageName("map")))
+            stages.append(
+                StageSpec(
+                    StageName("reduce"), TaskKind.REDUCE, reducers, final=True, edges=shuffle_from(StageName("map"))
+                )
+            )
         shuffle = ShufflePlan(
             reducers=reducers,
             hash_version=1,
@@ -138,8 +144,8 @@ class FakeJob:
     def start(self, token: int, kind: TaskKind, partition: int = 0, *, attempt: int = 0, version: int = 0) -> Start:
         stage = StageName(kind.value)
         name = AttemptId(self.id, stage, partition, attempt)
-        reads = StageName("map" if kind in (TaskKind.MERGE, TaskKind.REDUCE) else "")
-        return Start(name, Token(token), kind, blob_hash(self.encoded), reads, version)
+        inputs = (EdgeInput(StageName("map"), version),) if kind in (TaskKind.MERGE, TaskKind.REDUCE) else ()
+        return Start(name, Token(token), kind, blob_hash(self.encoded), inputs)
 
 
 class FakeMaster:
@@ -203,8 +209,10 @@ class FakeMaster:
         """Piggyback everything that the worker would otherwise request."""
         responses: dict[Token, MapOutputs | Winners] = {}
         for item in message.items:
-            if isinstance(item, Start) and item.reads:
-                responses[item.token] = self._map_outputs(GetMapOutputs(item.attempt.job, item.reads, item.version))
+            if isinstance(item, Start) and item.inputs:
+                responses[item.token] = self._map_outputs(
+                    GetMapOutputs(item.attempt.job, item.inputs[0].stage, item.inputs[0].version)
+                )
             elif isinstance(item, Start) and item.kind is TaskKind.PUBLISH:
                 responses[item.token] = self._winners(GetWinners(item.attempt.job))
         return msgspec.structs.replace(message, blobs=tuple(self.blobs.values()), responses=responses)

@@ -51,7 +51,6 @@ from jobrunner.ids import JobId
 from jobrunner.protocol.client import (
     ClusterInfo,
     GetCluster,
-    GetJob,
     JobList,
     JobState,
     JobStatus,
@@ -200,8 +199,6 @@ def open_tasks(job: JobStatus) -> int:
         return 0
     left = {stage.name: stage for stage in job.stages if stage.done < stage.tasks}
     runnable = [stage for stage in left.values() if not any(edge.source in left for edge in stage.edges)]
-    if not any(stage.edges for stage in job.stages):  # In a linear job, each stage reads the previous one.
-        runnable = runnable[:1]
     waiting = sum(stage.tasks - stage.done - stage.running for stage in runnable)
     return waiting * max(1, -(-job.resources.milli_cpus // 1000))
 
@@ -214,13 +211,7 @@ async def _jobs(group: Group) -> list[JobStatus]:
         assert isinstance(page, JobList), page
         jobs, last = jobs + page.jobs, page.last
         if not page.more:
-            break
-    for number, job in enumerate(jobs):
-        if job.state is JobState.RUNNING and len(job.stages) > 2:  # A job list omits the edges.
-            status = await group.masters.call(GetJob(job.id), deadline_s=group.timeout_s)
-            assert isinstance(status, JobStatus), status
-            jobs[number] = status
-    return jobs
+            return jobs
 
 
 def _of_role(by_name: dict[str, T], role: str) -> dict[int, T]:

@@ -40,7 +40,7 @@ _PUBLISH, _CLEANUP = StageName(TaskKind.PUBLISH.value), StageName(TaskKind.CLEAN
 
 
 def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
-    """Return the job's input paths. Older clients send none, so their whole input counts as one path."""
+    """Return the job's input paths. If it reads no files, its whole input counts as one path."""
     if job.submit.rules.inputs:
         return job.submit.rules.inputs
     return (InputPath("its input", 0, 0, sum(stage.spec.tasks for stage in job.split_stages)),)
@@ -87,7 +87,7 @@ def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
         return Requirement(OUTPUT | unconfirmed)
     inputs = enumerate(_inputs(job), 1) if spec.reads_splits else ()
     paths = sum(1 << number for number, one in inputs if one.first <= spec.first_split + partition < one.last)
-    return Requirement(paths | unconfirmed | (OUTPUT if spec.final else 0), bool(spec.inputs), not spec.final)
+    return Requirement(paths | unconfirmed | (OUTPUT if spec.final else 0), bool(spec.edges), not spec.final)
 
 
 def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> bool:

@@ -21,7 +21,6 @@ from collections.abc import Iterator, Sequence
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access
-from jobrunner.master.state.commands import HOSTS_LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
@@ -88,7 +87,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     state.event_log.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
     is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
-    counts = state.level >= HOSTS_LEVEL and not (is_announced or state.sessions.is_draining(session))
+    counts = not (is_announced or state.sessions.is_draining(session))
     culprit = _count_loss(state, session, attempts) if counts else None
     # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
     for running in reversed(attempts):
@@ -102,9 +101,8 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
             for stage, count in _rerun_outputs_at(state, job, session.id):
                 cause = f"{reason}; {count} of the outputs of {stage.spec.name} that lay there are needed again"
                 job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
-        if state.level >= HOSTS_LEVEL:
-            access.forget_worker(state, job, session)
-            evacuate_unreachable(state, job)
+        access.forget_worker(state, job, session)
+        evacuate_unreachable(state, job)
         job.workers_used.pop(session.id, None)
 
 
@@ -163,7 +161,6 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     job = state.jobs.get(reader.job)
     if job is None or job.phase != JobPhase.RUNNING:
         return
-    is_tracked = state.level >= HOSTS_LEVEL
     broken: list[SessionId] = []  # Workers that the reader cannot use.
     for attempt in lost:
         stage = job.stages.get(attempt.stage)
@@ -177,18 +174,18 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         # Output that is missing twice may mean that a different worker now listens at the owner's address.
         if kind == LossKind.UNREACHABLE or (kind == LossKind.MISSING and attempt.partition in stage.corruptions):
             broken.append(owner)
-        if is_tracked and kind == LossKind.UNREACHABLE:
+        if kind == LossKind.UNREACHABLE:
             continue
         _rerun(state, job, stage, [attempt.partition])
         found = f"{reader.stage}/{reader.partition} found it {kind}"
         job.add_attempt_event(attempt, state.at_ms, "output lost", cause=found)
-        if (is_tracked or kind == LossKind.CORRUPT) and _is_lost_too_often(state, job, stage, attempt, kind):
+        if _is_lost_too_often(state, job, stage, attempt, kind):
             return
     readers = job.stages.get(reader.stage)
     for running in readers.attempts_of(reader.partition) if readers is not None else ():
         if running.attempt == reader:
             state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_list_attempts(lost)}")
-            if is_tracked and broken:
+            if broken:
                 access.cut_off(state, job, running.session, broken)
                 evacuate_unreachable(state, job)
 
@@ -252,12 +249,8 @@ def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt
     count = stage.corruptions[partition] = stage.corruptions.get(partition, 0) + 1
     if count < (submit.failures_max if kind == LossKind.CORRUPT else max(submit.failures_max, submit.rules.losses_max)):
         return False
-    message = f"the output of map {attempt.task} was damaged {count} times: look at the disks"
-    if state.level >= HOSTS_LEVEL:
-        owner = state.describe_worker(SessionId(stage.owner[partition]))
-        message = (
-            f"the output of map {attempt.task} was damaged or missing {count} times, last on {owner}: check its disk"
-        )
+    owner = state.describe_worker(SessionId(stage.owner[partition]))
+    message = f"the output of map {attempt.task} was damaged or missing {count} times, last on {owner}: check its disk"
     state.fail_job(job, JobError("corrupt", message, str(attempt.task), str(attempt)))
     return True
 
@@ -289,7 +282,7 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: S
         if partition in stage.splits:
             first, merges = stage.splits[partition]
             _rerun_lost(state, job, job.stages[merges_name(stage.spec.name)], range(first, first + merges))
-    for edge in stage.spec.inputs:
+    for edge in stage.spec.edges:
         source = job.stages[edge.source]
         _rerun_lost(state, job, source, partitions if edge.kind == EdgeKind.ONE_TO_ONE else range(len(source.state)))
 

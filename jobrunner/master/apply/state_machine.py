@@ -18,7 +18,6 @@ from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access, lost_output, transitions
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
 from jobrunner.master.state.commands import (
-    HOSTS_LEVEL,
     Assign,
     BeginClient,
     CommandEntry,
@@ -56,14 +55,13 @@ from jobrunner.master.state.commands import (
     StopMaster,
     Submit,
     TakeLock,
-    check_level,
 )
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.snapshot import index_attempts
-from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob, check_graph, is_linear
+from jobrunner.master.state.tasks import Stage, TaskState, check_stages
+from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob, is_chain
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Verdict
@@ -169,8 +167,6 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
         return known.id
 
     def is_same_machine(other: WorkerSession) -> bool:
-        if state.level < HOSTS_LEVEL:
-            return other.host.hostname == command.host.hostname
         # Cloned machines may share a hostname.
         return other.host == command.host and other.address.rpartition(":")[0] == command.address.rpartition(":")[0]
 
@@ -246,8 +242,10 @@ def _submit(state: MasterState, command: Submit) -> Result:
     submit = command.job
     if submit.job in state.jobs:
         return True
-    check_level(submit, state.level)
-    _check_submit(submit)
+    try:
+        check_stages(submit.stages)
+    except SpecError as error:
+        raise Refused(f"job {submit.job}: {error}") from None
     missing = [hash for hash in submit.blobs if not state.blobs.has(hash)]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
@@ -261,24 +259,6 @@ def _submit(state: MasterState, command: Submit) -> Result:
     if submit.lock_service:
         add_lock(state, submit)
     return False
-
-
-def _check_submit(submit: SubmitJob) -> None:
-    if not is_linear(submit.stages):
-        try:
-            check_graph(submit.stages)
-        except SpecError as error:
-            raise Refused(f"job {submit.job}: {error}") from None
-        return
-    names = [spec.name for spec in submit.stages]
-    if not names or len(set(names)) != len(names) or any(spec.tasks < 1 for spec in submit.stages):
-        raise Refused(f"job {submit.job}: stages need distinct names and at least one task each")
-    if any(spec.reads and spec.reads not in names[:position] for position, spec in enumerate(submit.stages)):
-        raise Refused(f"job {submit.job}: a stage may only read an earlier stage")
-    if any(spec.locations for spec in submit.stages[1:]):
-        raise Refused(f"job {submit.job}: only the first stage may have locations")
-    if not any(spec.final for spec in submit.stages):
-        raise Refused(f"job {submit.job}: no stage writes the final output")
 
 
 def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
@@ -346,7 +326,6 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
     for id in command.jobs:
         job = state.jobs.get(id)
         if job is not None and job.cleaned_up:
-            state.drop_attempts_of(job)  # Below HOSTS_LEVEL, a speculative cleanup attempt may remain.
             state.locks.forget(id, list(job.stages))
             state.assigned.job_forgotten(id, job.workers_used)
             state.outbox.forget(id)
@@ -367,8 +346,10 @@ def _assign(state: MasterState, command: Assign) -> Result:
         if target is None:
             continue
         job, stage = target
-        before = (placement.job, stage.spec.reads or _SETUP, placement.session)  # Only linear jobs are chained.
-        after = chains.get(before, Token(0)) if placement.is_chained and not stage.spec.edges else Token(0)
+        after = Token(0)
+        if placement.is_chained and is_chain(job.submit.stages):
+            predecessor = stage.spec.edges[0].source if stage.spec.edges else _SETUP
+            after = chains.get((placement.job, predecessor, placement.session), Token(0))
         if placement.job not in open_stages:
             open_stages[placement.job] = job.open_stages()
         if stage.state_of(placement.partition) != TaskState.OPEN or placement.partition in job.held_back(stage):
@@ -378,7 +359,7 @@ def _assign(state: MasterState, command: Assign) -> Result:
         with Containment(state, placement.job):
             token = transitions.assign(state, job, stage, placement, after=after)
         # A chain must start with a setup; only then are its tokens consecutive.
-        is_in_chain = after or placement.stage == _SETUP or state.level < HOSTS_LEVEL
+        is_in_chain = after or placement.stage == _SETUP
         if stage.spec.tasks == 1 and token and is_in_chain:
             chains[placement.job, stage.spec.name, placement.session] = token
         started += bool(token)

@@ -14,7 +14,7 @@ from jobrunner import big_integers
 from jobrunner.ids import AttemptId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master.apply import access, lost_output
-from jobrunner.master.state.commands import GRAPH_LEVEL, HOSTS_LEVEL, LATE_KILL_LEVEL, Placement
+from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
@@ -247,12 +247,12 @@ def _count(
     """Add a task's counters to the job's. Fail the job if it has skipped too many records."""
     names = len(job.counters)
     job.add_counters(item.counters)
-    if stage.spec.name in (job.submit.labels or ()):
+    if stage.spec.name in job.submit.labels:
         job.add_counters(written_counters(item))
-    if state.level >= HOSTS_LEVEL and len(job.counters) > names and (text := counters_error(job.counters)):
+    if len(job.counters) > names and (text := counters_error(job.counters)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
     if stage.spec.locations:
-        from jobrunner.master.apply.pinning import count_locality  # Not needed on single-host clusters.
+        from jobrunner.master.apply.map_locality import count_locality  # Not needed on single-host clusters.
 
         count_locality(state, job, stage, item.attempt.partition, worker)
     if text := job.bad_records_error():
@@ -261,9 +261,9 @@ def _count(
 
 def _check_suspicions(state: MasterState, job: JobRecord, stage: Stage) -> None:
     """Once a stage is complete, fail the job if a task has suspected a mistake that no other has refuted."""
-    if not stage.complete or state.level < GRAPH_LEVEL:
+    if not stage.complete:
         return
-    parents = {str(name): [edge.source for edge in one.spec.inputs] for name, one in job.stages.items()}
+    parents = {str(name): [edge.source for edge in one.spec.edges] for name, one in job.stages.items()}
     if found := confirmed_suspicion(parents, {name for name, one in job.stages.items() if one.complete}, job.counters):
         state.fail_job(job, JobError(EndCause.FATAL, found[1], str(TaskId(job.submit.job, StageName(found[0]), 0))))
 
@@ -292,7 +292,7 @@ def _end_map(state: MasterState, job: JobRecord, stage: Stage, reporter: Session
         return Verdict.GONE
     if stage.state_of(partition) == TaskState.DONE:
         return Verdict.ACCEPTED if stage.done_token[partition] == item.token else Verdict.LOST
-    if stage.spec.inputs and not _input_is_current(job, stage, item):
+    if stage.spec.edges and not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
     if not _record_output(state, job, stage, reporter, item):
@@ -316,7 +316,7 @@ def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
         return stage.done_token[partition] == block.token and stage.owner[partition] == session
     if stage.done_token[partition] and stage.digest[partition] != block.digest:
         return False
-    if stage.spec.inputs and not _input_is_current(job, stage, block):
+    if stage.spec.edges and not _input_is_current(job, stage, block):
         return False
     return _record_output(state, job, stage, session, block)
 
@@ -357,17 +357,17 @@ def _end_commit_task(
     # Once the job has ended, only cleanup results are accepted. A late setup gets GONE, which makes its worker delete
     # the staging directory that it recreated.
     is_late = job.cleaned_up if stage.spec.kind == TaskKind.CLEANUP else job.ended
-    is_forged = item.attempt.partition > 0  # Older versions accepted stages of any kind and size from clients.
+    is_forged = item.attempt.partition > 0  # A commit stage has one task.
     if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
     _note_run(state, job, stage, _finish(state, job, stage, item), 0, ran_ms=item.ran_ms)
-    owner = SessionId(max(0, reporter))  # Older versions logged unvalidated session ids.
+    owner = SessionId(max(0, reporter))  # The column is unsigned.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
     if item.outcome == "refused" and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
     is_killed = job.error is not None and job.error.kind == KILL_ERROR
-    if event == JobEvent.WITHDRAWN and is_killed and state.level >= LATE_KILL_LEVEL:
+    if event == JobEvent.WITHDRAWN and is_killed:
         event = JobEvent.WITHDRAWN_AFTER_KILL
     state.move_job(job, event)
     return Verdict.ACCEPTED
@@ -382,8 +382,6 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     running = state.assigned.by_token.get(item.token)
     if running is None or running.session != reporter:
         return Verdict.GONE
-    is_tracked = state.level >= HOSTS_LEVEL
-    is_pinned = not is_tracked and item.cause == EndCause.INPUT_CHANGED and _pin(state, job, stage, running)
     state.end_running(job, stage, running, item.cause)
     worker, session = state.describe_worker(reporter), state.sessions.live[reporter]
     job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
@@ -393,10 +391,10 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
                     item.tail, item.position, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
                     worker_id=session.name, record=item.record)
     )  # fmt: skip
-    if is_tracked and access.deny(state, job, stage, item.attempt, session, item.denials):
+    if access.deny(state, job, stage, item.attempt, session, item.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
-    if item.cause not in CHARGED or is_pinned:
+    if item.cause not in CHARGED:
         return Verdict.ACCEPTED
     if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED
@@ -405,22 +403,11 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
         error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
                          item.position, item.record)  # fmt: skip
         state.give_up_task(job, stage, error)
-        if is_tracked and stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
+        if stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
             access.deny(
                 state, job, stage, item.attempt, session, [Denial(OUTPUT_PATH, DenialKind.TEMPORARY, item.message)]
             )
     return Verdict.ACCEPTED
-
-
-def _pin(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> bool:
-    """Return whether an attempt failed to find input that another host may have. Used only below log level 3."""
-    from jobrunner.master.apply.pinning import host_to_pin
-
-    host = host_to_pin(state, job, stage, running.attempt.partition, running.session)
-    if host is not None and EndCause.INPUT_CHANGED not in stage.ends:
-        cause = f"{state.describe_worker(running.session)} does not see the input on the disk of {host.name}"
-        job.add_event(state.at_ms, "maps pinned", cause=cause)
-    return host is not None
 
 
 def _is_repeated_failure(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:

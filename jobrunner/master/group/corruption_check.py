@@ -133,7 +133,7 @@ def _rest(state: MasterState) -> object:
 
 def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_Block]:
     yield _Block(1, _JOB_COST, lambda first, last: _head(job))
-    yield _Block(int(job.has_host_records), _JOB_COST, lambda first, last: (job.exclusions, job.losses))
+    yield _Block(1, _JOB_COST, lambda first, last: (job.exclusions, job.losses))
     yield _Block(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
     for events in (job.history.ordinary, job.history.notable):
         yield _Block(len(events), _EVENT_COST, lambda first, last, e=events: e[first:last])  # type: ignore[misc]

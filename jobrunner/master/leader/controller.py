@@ -130,7 +130,7 @@ def _count_ending(command: EndAttempts, job: JobRecord, stage: Stage) -> int:
 def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
     """Return the stages that become runnable when `stage` completes."""
     if stage.spec.kind == TaskKind.SETUP:
-        opened = [first for first in job.stages.values() if not first.spec.inputs]
+        opened = [first for first in job.stages.values() if not first.spec.edges]
         return [first for first in opened if first.open_count] if job.phase == JobPhase.QUEUED else []
     readers = job.readers(stage.spec.name) if job.phase == JobPhase.RUNNING else []
     return [one for one in readers if all(parent is stage or parent.complete for parent in job.parents(one))]
@@ -216,7 +216,6 @@ class Controller:
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = self._hand_over_due = now
-        self._unreachable: dict[SessionId, dict[SessionId, int]] = {}  # Source -> reporter -> failure count.
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -259,18 +258,6 @@ class Controller:
             failed = self._failures.of(task.job, task.stage, task.partition)
             for other in sorted(failed.sessions - {session}) if failed is not None else ():
                 self.health.failed(other, str(task.task), now)
-
-    def unreachable(self, source: SessionId, reporter: SessionId) -> bool:
-        """Record that `reporter` could not read output from the live worker `source`.
-
-        Return True if the output should be recomputed, which takes two reports.
-        """
-        reports = self._unreachable.setdefault(source, {})
-        reports[reporter] = reports.get(reporter, 0) + 1
-        is_confirmed = len(reports) >= 2 or reports[reporter] >= 2
-        if is_confirmed:
-            del self._unreachable[source]
-        return is_confirmed
 
     def touch_blobs(self, hashes: list[Hash], now: float) -> None:
         """Postpone the expiry of these blobs, because a client has queried them and will rely on them."""

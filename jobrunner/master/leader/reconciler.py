@@ -13,17 +13,15 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token
+from jobrunner.ids import Epoch, JobId, SessionId, Token
 from jobrunner.master.apply.access import paths_to_check
 from jobrunner.master.apply.lost_output import earlier_attempt
-from jobrunner.master.state.commands import HOSTS_LEVEL
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    OLD_CHAINED_MAX,
     EdgeInput,
     Ended,
     Forget,
@@ -40,7 +38,6 @@ from jobrunner.protocol.worker import (
 Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
 
-_NO_INPUT = EdgeInput(StageName(""))
 _START_BYTES = 256  # Size of a Start without its schema.
 RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
 PREDECESSOR_MS_MAX = 200  # Chained attempts are revoked once their predecessor has run this long.
@@ -113,8 +110,6 @@ class WorkerReconciler(msgspec.Struct):
                 self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
                 if self._has_slow_predecessor(state, running):
                     drops.setdefault((EndCause.PREEMPTED, "its predecessor is slow"), []).append(token)
-            elif running.after and self._is_stalled(state, running):
-                drops.setdefault((EndCause.PREEMPTED, "the worker did not start it"), []).append(token)
             elif held.ready or not _input_gone(state, running, has_begun=held.running):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
@@ -125,12 +120,6 @@ class WorkerReconciler(msgspec.Struct):
         held = self.held.get(running.after)
         is_slow = held is not None and held.run_ms > PREDECESSOR_MS_MAX
         return is_slow and state.assigned.by_token[running.after].kind is not TaskKind.SETUP
-
-    def _is_stalled(self, state: MasterState, running: AssignedAttempt) -> bool:
-        """Return whether a chained attempt has input and a slot but has not started. Old workers start only three."""
-        has_slot = running.token not in state.assigned.waiting.get(running.session, ())
-        is_far = running.token - running.after > OLD_CHAINED_MAX
-        return is_far and has_slot and self.waited.get(running.token, 0) >= STUCK_HEARTBEATS
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
         """Return the next instruction, or None if the worker is up to date.
@@ -147,7 +136,7 @@ class WorkerReconciler(msgspec.Struct):
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)
-            items_max -= len(start.edges)
+            items_max -= len(start.inputs[1:])
             items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
             if items and len(items) >= items_max:
                 break
@@ -188,7 +177,7 @@ def _input_gone(state: MasterState, running: AssignedAttempt, *, has_begun: bool
     """
     job = state.jobs[running.attempt.job]
     stage = job.stage(running.attempt.stage)
-    if stage is None or not stage.spec.inputs:
+    if stage is None or not stage.spec.edges:
         return False
     return job.input_lost(stage, running.attempt.partition) or not (has_begun or job.inputs_complete(stage))
 
@@ -197,20 +186,23 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
     job = state.jobs[running.attempt.job]
     stage = job.stage(running.attempt.stage)
     assert stage is not None
-    edges = tuple(
+    inputs = tuple(
         EdgeInput(one.source.spec.name, one.source.version, one.share, one.kind == EdgeKind.BROADCAST)
         for one in job.inputs_of(stage, running.attempt.partition)
     )
-    linear, edges = (edges[0], ()) if stage.spec.reads else (_NO_INPUT, edges)
-    after = running.after if state.assigned.follows(running) else Token(0)
-    check = (
-        paths_to_check(job, running.kind, running.session, is_first=is_first) if state.level >= HOSTS_LEVEL else None
-    )
     return Start(
-        running.attempt, running.token, running.kind, job.submit.plan, linear.stage, linear.version, linear.share,
-        job.schema_of(stage), running.size, after, check, edges, job.other_schemas(stage),
+        attempt=running.attempt,
+        token=running.token,
+        kind=running.kind,
+        plan=job.submit.plan,
+        inputs=inputs,
+        schema=job.schema_of(stage),
+        size=running.size,
+        after=running.after if state.assigned.follows(running) else Token(0),
+        check=paths_to_check(job, running.kind, running.session, is_first=is_first),
+        schemas=job.other_schemas(stage),
         earlier=earlier_attempt(state, job, stage, running.attempt.partition),
-    )  # fmt: skip
+    )
 
 
 def _drop_above(sent: dict[Key, int], received: int) -> None:

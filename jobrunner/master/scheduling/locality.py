@@ -10,7 +10,7 @@ from heapq import heapify, heappop, heapreplace
 
 from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.apply.access import allows, others_may_differ, same_requirement_until
-from jobrunner.master.apply.pinning import worker_keys
+from jobrunner.master.apply.map_locality import worker_keys
 from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
     HeldWorker,

@@ -35,14 +35,14 @@ from jobrunner.master.scheduling.capacity import (
 )
 from jobrunner.master.scheduling.fair_share import FairOrder, JobWatch, OpenJob, SlotLimits, UsageHistory, slots_left
 from jobrunner.master.scheduling.locality import InputLocator
-from jobrunner.master.state.commands import TINY_JOBS_LEVEL, Placement
+from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
 from jobrunner.master.state.resources import fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import Stage
-from jobrunner.protocol.client import SubmitJob, is_linear
+from jobrunner.protocol.client import SubmitJob, is_chain
 from jobrunner.protocol.values import ResourceRequest, TaskKind
-from jobrunner.protocol.worker import CHAINED_MAX, OLD_CHAINED_MAX
+from jobrunner.protocol.worker import CHAINED_MAX
 
 if TYPE_CHECKING:
     from jobrunner.master.scheduling.locality import DataLocalMaps
@@ -64,13 +64,13 @@ if TYPE_CHECKING:
 _FEW_REDUCES = 3
 
 
-def is_tiny(job: SubmitJob, free_slots: int, level: int, *, others_are_free: bool) -> bool:
+def is_tiny(job: SubmitJob, free_slots: int, *, others_are_free: bool) -> bool:
     """Return whether a job's tasks can run as one chain on a worker. Each task must take a single slot."""
-    if not is_linear(job.stages):  # A chained attempt waits for exactly one other.
+    if not is_chain(job.stages):  # A chained attempt waits for exactly one other.
         return False
     tasks = [spec.tasks for spec in job.stages]
     few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
-    reduces_max = min(max(few, free_slots), CHAINED_MAX) if level >= TINY_JOBS_LEVEL else OLD_CHAINED_MAX
+    reduces_max = min(max(few, free_slots), CHAINED_MAX)
     return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.resources == ResourceRequest()
 
 
@@ -397,7 +397,7 @@ class Placer:
             refuses = None
             if failed is not None or job.exclusions.has_any:
                 refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
-            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.inputs else None
+            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
             session = candidates.take(refuses, first=nearest)
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
@@ -483,7 +483,7 @@ class Placer:
         if not is_free or is_capped or self._watch.open:
             return
         slots, used = capacity.slots_of[set_up.session], capacity.free[set_up.session]
-        if is_tiny(job, slots - used, self._state.level, others_are_free=len(capacity.free) > 1):
+        if is_tiny(job, slots - used, others_are_free=len(capacity.free) > 1):
             self.placements += chained_after(set_up, job)
             capacity.update(set_up.session, slots, used + 1)
 

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner import big_integers
 from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
-from jobrunner.ids import AttemptId, Hash, JobId, SessionId, Token
+from jobrunner.ids import Hash, JobId, SessionId, Token
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.leader.controller import Controller, Proposal
 from jobrunner.master.leader.leases import heartbeat_ms_of
@@ -20,8 +20,6 @@ from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
 from jobrunner.master.state.commands import (
-    HOSTS_LEVEL,
-    TINY_JOBS_LEVEL,
     AnyCommand,
     DrainWorkers,
     EndAttempts,
@@ -33,11 +31,8 @@ from jobrunner.master.state.commands import (
     Prioritize,
     PutAndSubmit,
     PutChunk,
-    RaiseLevel,
     RegisterSession,
     Submit,
-    check_level,
-    job_at_level,
 )
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs, tasks
@@ -97,7 +92,6 @@ from jobrunner.protocol.worker import (
     GetWinners,
     Instruct,
     LeaveCluster,
-    LossKind,
     MapDone,
     MapOutputs,
     OfferBlocks,
@@ -230,8 +224,7 @@ class Requests:
 
     async def _leave(self, message: LeaveCluster) -> Ack:
         self._master.leading()
-        if self._master.state.level >= HOSTS_LEVEL:
-            await self._master.propose(LeaveSession(message.session, "it was shut down"))
+        await self._master.propose(LeaveSession(message.session, "it was shut down"))
         return Ack()
 
     async def _check_session(self, session: SessionId) -> None:
@@ -246,8 +239,8 @@ class Requests:
 
     async def _report(self, message: Report) -> Reported:
         controller = self._master.leading()
-        jobs, level = self._master.state.jobs, self._master.state.level
-        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one, level)) for one in message.items]
+        jobs = self._master.state.jobs
+        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one)) for one in message.items]
         verdicts = await self._propose_with_follow_ups(controller, EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
         return Reported(verdicts)
@@ -270,30 +263,10 @@ class Requests:
         return Offered(await self._master.propose(Offer(message.session, blocks)))
 
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
-        """Schedule lost map output for recomputation.
-
-        Reports of missing or corrupt output are trusted immediately, but an unreachable worker may still be alive.
-        Below log level 3, which tracks broken links in the state, that case requires a second report.
-        """
-        controller = self._master.leading()
+        self._master.leading()
         await self._check_session(message.session)
-        lost = message.lost
-        if message.kind == LossKind.UNREACHABLE and self._master.state.level < HOSTS_LEVEL:
-            sources = self._sources(message)
-            confirmed = {source for source in {*sources.values()} if controller.unreachable(source, message.session)}
-            lost = [attempt for attempt, source in sources.items() if source in confirmed]
-        await self._master.propose(LoseOutput(message.reader, lost, message.kind))
+        await self._master.propose(LoseOutput(message.reader, message.lost, message.kind))
         return Ack()
-
-    def _sources(self, message: ReportLostOutput) -> dict[AttemptId, SessionId]:
-        """Return the session that stores each of the unreadable outputs."""
-        job = self._master.state.job(message.reader.job)
-        sources = {}
-        for attempt in message.lost:
-            stage = job.stages.get(attempt.stage)
-            if stage is not None and attempt.partition < len(stage.owner):
-                sources[attempt] = SessionId(stage.owner[attempt.partition])
-        return sources
 
     async def _map_outputs(self, message: GetMapOutputs) -> MapOutputs:
         await self._master.barrier()
@@ -359,10 +332,6 @@ class Requests:
             raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
 
     async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
-        if self._master.state.level < TINY_JOBS_LEVEL:
-            for name, data in blobs.items():
-                await self._put_blob(PutBlob(name, 0, len(data), data))
-            blobs = {}
         controller = self._master.leading()
         limits = self._master.settings.limits
         for data in blobs.values():
@@ -384,10 +353,6 @@ class Requests:
 
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
-        check_level(message, max(controller.level, self._master.state.level))
-        if self._master.state.level < controller.level:  # A new cluster: its first job must not lose its newer fields.
-            await self._master.propose(RaiseLevel(controller.level))
-        message = job_at_level(message, self._master.state.level)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)
         existing: bool = await self._propose_with_follow_ups(controller, command)
         return Submitted(message.job, existing)
@@ -402,10 +367,6 @@ class Requests:
             raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")
-        # Older clients create no sentinel, so a worker could commit the job to its local disk.
-        is_unproved = not message.hosts and state.level >= HOSTS_LEVEL and "://" not in message.output
-        if is_unproved and len({session.host for session in state.sessions.live.values()}) > 1:
-            raise Refused(f"this client is too old to prove that all hosts share {message.output}: update it")
 
     async def _propose_with_follow_ups(self, controller: Controller, command: AnyCommand) -> Any:
         """Propose `command` together with the commands that are expected to follow it."""

@@ -45,7 +45,6 @@ from jobrunner.master.service.integrations import send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.sanitizing import sanitized
-from jobrunner.master.service.validation import kills_of_invalid_jobs
 from jobrunner.master.state.commands import (
     LEVEL,
     AnyCommand,
@@ -348,8 +347,6 @@ class MasterServer:
         self._announce(epoch, self._roster.own_address)
         if self.settings.notify:
             self._start_task(send_notifications(self, self._requests, self._controller))
-        for kill in kills_of_invalid_jobs(self.state):
-            self._propose_for(self._controller, Proposal(f"kill {kill.job}", kill))
         for session in self.state.sessions.live.values():
             self._start_task(self._probe(session))
         self.wake()
@@ -528,10 +525,7 @@ class MasterServer:
             self._workers[peer.peer.identity] = peer
         if isinstance(message, RelayCheck):
             return await relay_check(self, self._workers, message)
-        response = await self._requests.handle(message)
-        if isinstance(response, ClusterInfo) and peer.peer.has_only_raft:
-            return msgspec.structs.replace(response, consensus=None)  # The caller would reject the field.
-        return response
+        return await self._requests.handle(message)
 
     async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:
         """Raise DirectoryCopied if another live process uses the directory of a registering worker."""

@@ -10,12 +10,12 @@ consistency of a job's stages.
     display-only text             Truncated.
 
 These checks are not part of the replicated state machine, so they can change without a new log level. For the same
-reason, `apply_entry` cannot rely on them: the log may contain entries from older versions. See apply/state_machine.py.
+reason, `apply_entry` cannot rely on them: a leader of another version may have written the log.
 """
 
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -23,23 +23,18 @@ from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
 from jobrunner.functions.rate_limit import RATE_MAX, RATE_MIN
-from jobrunner.master.state.commands import LEVEL, ROWS_LEVEL, Kill
 from jobrunner.master.state.jobs import JobRecord
-from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, merges_name
+from jobrunner.master.state.tasks import check_stages
 from jobrunner.protocol.client import (
     GetAttempts,
     KillJob,
     ListJobs,
     PutBlob,
-    StageSpec,
     SubmitJob,
     SubmitWithBlobs,
-    check_graph,
-    is_linear,
 )
 from jobrunner.protocol.cluster import AddMaster, DrainWorker
-from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, TaskKind, Weights
+from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
 from jobrunner.protocol.worker import (
     BlockOffer,
     CommitTaskDone,
@@ -55,7 +50,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.rpc.address import parse_host_port
-from jobrunner.spec.column_types import is_row_schema, is_schema
+from jobrunner.spec.column_types import is_schema
 
 NAME_CHARS_MAX = 1_024  # For job names, users, hosts, addresses and keys.
 URL_CHARS_MAX = 8_192
@@ -68,7 +63,6 @@ _INT32_MAX, _INT64_MAX = (1 << 31) - 1, (1 << 63) - 1
 _HASH = re.compile(r"[0-9a-f]{64}")
 _LARGE_BLOBS_MAX = 1_000
 _JOB_ID = re.compile(r"j-[0-7][0-9a-hjkmnp-tv-z]{25}")
-_STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 _MEMBER_ID = re.compile(r"[0-9a-f]{32}")
 
 _Output = TypeVar("_Output", MapDone, BlockOffer)
@@ -111,47 +105,16 @@ def _check_job(job: SubmitJob) -> None:
     _check_lengths(_ID_CHARS_MAX, {"plan": job.plan, "code": job.code})
     _check_amounts("resources", job.resources)
     _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
-    _check_stages(job)
+    check_stages(job.stages)
+    for spec in job.stages:
+        _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
     _check_range("number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for large in job.large_blobs:
         _check_form("blob", large.hash, _HASH, "a SHA-256 hash")
-    for name, label in (job.labels or {}).items():
+    for name, label in job.labels.items():
         _check_lengths(NAME_CHARS_MAX, {"stage": name, "label": label})
     for path in job.rules.inputs:
         _check_lengths(URL_CHARS_MAX, {"input": path.url})
-
-
-def kills_of_invalid_jobs(state: MasterState) -> Iterator[Kill]:
-    """Yield a Kill for each job with unschedulable stages that an older version accepted."""
-    for id, job in state.active.items():
-        try:
-            _check_stages(job.submit)
-        except SpecError as error:
-            yield Kill(id, f"the job is invalid: {error}")
-
-
-def _check_stages(job: SubmitJob) -> None:
-    reserved = {*COMMIT_KINDS, *(merges_name(spec.name) for spec in job.stages)}
-    for spec in job.stages:
-        _check_form("stage", spec.name, _STAGE_NAME, "up to 32 letters, digits, and _ . -")
-        if spec.name in reserved:
-            raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
-        _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
-    if not is_linear(job.stages):
-        check_graph(job.stages)
-        return
-    for position, spec in enumerate(job.stages):
-        _check_linear_stage(spec, job.stages[position - 1] if position else None, is_last=spec is job.stages[-1])
-
-
-def _check_linear_stage(spec: StageSpec, before: StageSpec | None, *, is_last: bool) -> None:
-    """Check that a stage continues a pipeline of maps and reduces, whose last stage writes the output."""
-    if spec.kind != TaskKind.MAP and (spec.kind != TaskKind.REDUCE or before is None):
-        raise SpecError(f"stage {spec.name}: found kind {spec.kind}, allowed: map, or reduce after another stage")
-    if spec.reads != (before.name if before else "") or spec.final != is_last:
-        raise SpecError(f"stage {spec.name}: each stage must read the one before it, and only the last one is final")
-    if before is not None and spec.kind == TaskKind.MAP and spec.tasks != before.tasks:
-        raise SpecError(f"stage {spec.name}: found {spec.tasks} tasks, allowed: {before.tasks}, as in {before.name}")
 
 
 def _check_job_with_blobs(message: SubmitWithBlobs) -> None:
@@ -200,10 +163,10 @@ def _check_report(report: Report) -> Report | None:
     return replace(report, run_us=0) if report.run_us < 0 else None
 
 
-def validate_result(job: JobRecord | None, item: Ended, level: int = LEVEL) -> Ended:
+def validate_result(job: JobRecord | None, item: Ended) -> Ended:
     """Return a sanitized attempt result for the log.
 
-    A retried report must get the same verdict, so this depends only on the item, the submission and the log level.
+    A retried report must get the same verdict, so this depends only on the item and the submission.
     """
     if isinstance(item, MapDone):
         return without_invalid_weights(job, item)
@@ -215,13 +178,13 @@ def validate_result(job: JobRecord | None, item: Ended, level: int = LEVEL) -> E
         return replace(item, message=item.message[:MESSAGE_CHARS_MAX], traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
                        record=item.record[:MESSAGE_CHARS_MAX], position=position, denials=denials)  # fmt: skip
     try:
-        _check_files(item, level)
+        _check_files(item)
     except SpecError as error:
         return Failed(item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}")
     return item
 
 
-def _check_files(item: OutputDone, level: int) -> None:
+def _check_files(item: OutputDone) -> None:
     for file in item.files:
         _check_range("records", file.records, 0, _INT64_MAX)
         _check_range("bytes", file.bytes, 0, _INT64_MAX)
@@ -229,8 +192,6 @@ def _check_files(item: OutputDone, level: int) -> None:
         if file.schema and not is_schema(file.schema):
             raise SpecError(f"schema: found {file.schema[:100]!r}, allowed: the column types of pairs or rows")
         _check_range("count", file.count, 0, 1 << 31)
-        if level < ROWS_LEVEL and (file.count or is_row_schema(file.schema)):
-            raise SpecError(f"rows need log level {ROWS_LEVEL}, and the cluster has {level}: upgrade all masters")
 
 
 def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
@@ -238,7 +199,7 @@ def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
     if item.weights is None:
         return item
     stages = job.submit.stages if job is not None else []
-    readers = [spec for spec in stages if any(edge.source == item.attempt.stage for edge in spec.inputs)]
+    readers = [spec for spec in stages if any(edge.source == item.attempt.stage for edge in spec.edges)]
     # A job that keeps bad records has an extra partition for them, and is never split.
     partitions = min(spec.tasks for spec in readers) + (job.submit.split is None) if job is not None and readers else 0
     return item if _are_valid(item.weights, partitions) else replace(item, weights=None)

@@ -6,12 +6,12 @@ clock and are for display only.
 
 import msgspec
 
-from jobrunner.errors import LogTooNew, Refused
+from jobrunner.errors import LogTooNew
 from jobrunner.external_locks.table import ExternalLockResponse
 from jobrunner.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.protocol.client import Keeping, SubmitJob, is_linear
+from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
@@ -19,19 +19,11 @@ from jobrunner.spec.settings import NotificationEvent
 
 # The highest log level that this version supports. A change needs a new level if older versions would not recognize a
 # command or would apply it differently. The leader raises the level once all masters support it.
-LEVEL = 4
-LOCATIONS_LEVEL = 2  # Adds `StageSpec.locations`.
-TINY_JOBS_LEVEL = 2  # Adds PutAndSubmit, and allows more than three attempts to be chained to one predecessor.
-LATE_KILL_LEVEL = 2  # A job that is killed while committing ends as killed instead of failed.
-HOSTS_LEVEL = 3  # The masters track each host's access to paths, and all retries are bounded.
-ROWS_LEVEL = 4  # Adds schemas of rows, and `OutputFile.count`.
-GRAPH_LEVEL = 4  # From this level on, the stages of a job may be any DAG, and may write several outputs.
-LARGE_BLOBS_LEVEL = 4  # Adds `SubmitJob.large`.
-RESUME_LEVEL = 4  # Adds `SubmitJob.keeps` and HandOver.
+LEVEL = 1
 
 
 class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True, tag=True):
-    """The base class of commands. The wire tag defaults to the class name, so a renamed class must keep its old tag."""
+    """The base class of commands. The name of each class is its tag in the log."""
 
 
 class RegisterSession(Command, frozen=True):
@@ -79,39 +71,6 @@ class PutAndSubmit(Submit, frozen=True):
     """Atomically store small blobs and submit the job that uses them, so that they cannot be collected in between."""
 
     blobs: dict[Hash, bytes]
-
-
-def job_at_level(job: SubmitJob, level: int) -> SubmitJob:
-    """Return the job without the fields that this log level does not support."""
-    if level < LARGE_BLOBS_LEVEL:
-        job = msgspec.structs.replace(job, large=msgspec.UNSET)  # `check_level` has rejected jobs that have any.
-    if level < RESUME_LEVEL:
-        job = msgspec.structs.replace(job, keeps=msgspec.UNSET)
-    if level < GRAPH_LEVEL:
-        job = msgspec.structs.replace(job, labels=msgspec.UNSET)
-    if level < HOSTS_LEVEL:
-        job = msgspec.structs.replace(job, hosts=msgspec.UNSET)
-    is_too_new = level < LOCATIONS_LEVEL and job.stages and job.stages[0].locations
-    return job.located(Hash("")) if is_too_new else job
-
-
-def check_level(job: SubmitJob, level: int) -> None:
-    """Raise Refused for a job that masters of this log level cannot run."""
-    if level < LARGE_BLOBS_LEVEL and job.large_blobs:
-        raise Refused(
-            f"job {job.job}: standard input and large files or lists need log level {LARGE_BLOBS_LEVEL}, but the "
-            f"cluster is at level {level}: upgrade all masters, and keep them running until the level is raised"
-        )
-    if level < RESUME_LEVEL and job.keeps is Keeping.CHECKPOINT:
-        raise Refused(
-            f"job {job.job}: a checkpoint needs log level {RESUME_LEVEL}, but the cluster is at level {level}: upgrade "
-            "all masters, and keep them running until the level is raised"
-        )
-    if level < GRAPH_LEVEL and not is_linear(job.stages):
-        raise Refused(
-            f"job {job.job}: a branching stage graph or a named output needs log level {GRAPH_LEVEL}, but the cluster "
-            f"is at level {level}: upgrade all masters, and keep them running until the level is raised"
-        )
 
 
 class Kill(Command, frozen=True):

@@ -281,10 +281,6 @@ class JobRecord(msgspec.Struct):
         """The number of running or queued attempts, excluding commit tasks."""
         return sum(len(stage.running) + len(stage.speculative) for stage in self.stages.values())
 
-    @property
-    def has_host_records(self) -> bool:
-        return bool(self.losses) or self.exclusions != Exclusions()
-
     def losses_of(self, stage: Stage, partition: int) -> Sequence[WorkerLoss]:
         return self.losses.get(stage.spec.name, {}).get(partition, ())
 
@@ -328,13 +324,13 @@ class JobRecord(msgspec.Struct):
 
     def parents(self, stage: Stage) -> list[Stage]:
         """Return the source of each of a stage's edges."""
-        return [self.stages[edge.source] for edge in stage.spec.inputs]
+        return [self.stages[edge.source] for edge in stage.spec.edges]
 
     def edges_from(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
         """Return the consumer and kind of each edge from a stage. Merges and reduces both read the map output."""
         if reduces := self.reduces_of(name):
             return [(reduces, EdgeKind.SHUFFLE)]
-        return [(one, edge.kind) for one in self.stages.values() for edge in one.spec.inputs if edge.source == name]
+        return [(one, edge.kind) for one in self.stages.values() for edge in one.spec.edges if edge.source == name]
 
     def readers(self, name: StageName) -> list[Stage]:
         """Return the stages that read this stage's output, each once."""
@@ -344,7 +340,7 @@ class JobRecord(msgspec.Struct):
         """Return the stages that depend on this stage's output, directly or transitively."""
         depends = {name: None}
         for other, stage in self.stages.items():
-            if any(edge.source in depends for edge in stage.spec.inputs):
+            if any(edge.source in depends for edge in stage.spec.edges):
                 depends[other] = None
         return [self.stages[other] for other in depends if other != name]
 
@@ -361,12 +357,8 @@ class JobRecord(msgspec.Struct):
         return bool(self._unfinished_edges(name))
 
     def _unfinished_edges(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
-        """Return the edges from a stage whose consumers have unfinished tasks.
-
-        The merges of a linear job do not count: once their reduces are done, the job commits and they are revoked.
-        """
-        edges = ((stage, kind) for stage, kind in self.edges_from(name) if not stage.complete)
-        return [(stage, kind) for stage, kind in edges if stage.spec.kind != TaskKind.MERGE or stage.spec.edges]
+        """Return the edges from a stage whose consumers have unfinished tasks."""
+        return [(stage, kind) for stage, kind in self.edges_from(name) if not stage.complete]
 
     def needed_outputs(self, name: StageName, partitions: Iterable[int]) -> list[int]:
         """Filter a stage's partitions to those whose output an unfinished task may still read."""
@@ -392,7 +384,7 @@ class JobRecord(msgspec.Struct):
 
     def inputs_of(self, stage: Stage, partition: int) -> list[TaskInput]:
         """Return the map output that a task reads, in the order of its stage's edges."""
-        return [self._input_of(stage, partition, edge) for edge in stage.spec.inputs]
+        return [self._input_of(stage, partition, edge) for edge in stage.spec.edges]
 
     def _input_of(self, stage: Stage, partition: int, edge: Edge) -> TaskInput:
         source = self.stages[edge.source]
@@ -412,7 +404,7 @@ class JobRecord(msgspec.Struct):
 
     def shuffle_parents(self, stage: Stage) -> list[Stage]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
-        edges = stage.spec.inputs if stage.spec.kind == TaskKind.REDUCE else ()
+        edges = stage.spec.edges if stage.spec.kind == TaskKind.REDUCE else ()
         return [self.stages[edge.source] for edge in edges if edge.kind == EdgeKind.SHUFFLE]
 
     def partition_sizes(self, stage: Stage) -> PartitionSizes | None:
@@ -431,7 +423,7 @@ class JobRecord(msgspec.Struct):
             return
         for reduces in self.readers(maps.spec.name):
             spec, parents = reduces.spec, self.shuffle_parents(reduces)
-            if len(parents) != 1 or parents[0] is not maps or reduces.started or (spec.edges and not spec.is_foldable):
+            if len(parents) != 1 or parents[0] is not maps or reduces.started or not spec.is_foldable:
                 continue
             name = merges_name(reduces.spec.name)
             splits = sizes.splits(rule, partitions=reduces.spec.tasks, maps=maps.spec.tasks)
@@ -440,7 +432,7 @@ class JobRecord(msgspec.Struct):
             reduces.splits = splits
             count = sum(merges for _, merges in splits.values())
             edges = tuple(edge for edge in spec.edges if edge.kind == EdgeKind.SHUFFLE)
-            merges = Stage(StageSpec(name, TaskKind.MERGE, count, final=False, reads=spec.reads, edges=edges))
+            merges = Stage(StageSpec(name, TaskKind.MERGE, count, final=False, edges=edges))
             before = list(self.stages.items())
             self.stages.clear()
             for other, stage in before:
@@ -452,7 +444,7 @@ class JobRecord(msgspec.Struct):
 
     def inputs_complete(self, stage: Stage) -> bool:
         """Return whether all of a stage's input is available. Until then, none of its tasks is assigned."""
-        return all(self.stages[edge.source].complete for edge in stage.spec.inputs)
+        return all(self.stages[edge.source].complete for edge in stage.spec.edges)
 
     def held_back(self, stage: Stage) -> Collection[int]:
         """Return the split partitions of a stage that are still waiting for their merges."""

@@ -18,7 +18,6 @@ from jobrunner.ids import Epoch, Hash, JobId, SessionId
 from jobrunner.locks.service import LockService
 from jobrunner.locks.sessions import SessionTable
 from jobrunner.locks.table import LockTable
-from jobrunner.master.state.commands import HOSTS_LEVEL
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.resources import WorkerShape
@@ -499,8 +498,7 @@ class MasterState:
             self.totals.add_end(job, self.at_ms)
             self.drop_attempts_of(job)
         if job.cleaned_up:
-            if self.level >= HOSTS_LEVEL:  # An abandoned cleanup may still have a speculative attempt.
-                self.drop_attempts_of(job)
+            self.drop_attempts_of(job)  # An abandoned cleanup may still have a speculative attempt.
             self.totals.add_attempts(job)
             self._free_resources(job)
 

@@ -36,12 +36,10 @@ from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionS
 from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
-from jobrunner.protocol.values import MAIN_OUTPUT
 
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
 _HEAD = struct.Struct("<8sHH")
-_CLEANUP = StageName("cleanup")  # Below HOSTS_LEVEL, a cleanup attempt may outlive the job.
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
@@ -90,26 +88,15 @@ class _Job(_Part, frozen=True):
     workers_used: list[SessionId]
     version: int
     history: SavedEventLog
-    schema: str  # Of the main output.
+    schemas: dict[str, str]
     has_mixed_schemas: bool
     is_counted: bool
     submitted_ms: int
     unsuccessful_count: int
     written: OutputTotals
-    lacks_lock: bool = False
-
-
-class _JobWithHosts(_Job, frozen=True):
-    """A job with host records, written only if they are non-empty because masters below log level 3 reject them."""
-
-    exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
-    losses: TaskLosses = msgspec.field(default_factory=dict)
-
-
-class _JobWithOutputs(_JobWithHosts, frozen=True):
-    """Written only if a named output has a schema, because masters below log level 4 reject this field."""
-
-    schemas: dict[str, str] = {}
+    lacks_lock: bool
+    exclusions: Exclusions
+    losses: TaskLosses
 
 
 class _Lock(_Part, frozen=True):
@@ -156,14 +143,14 @@ class _State(_Part, frozen=True):
     ended_counts: dict[str, int]
     draining: dict[str, str]
     event_log: EventLog
-    outbox: NotificationOutbox = msgspec.field(default_factory=NotificationOutbox)
-    totals: EndedTotals = msgspec.field(default_factory=EndedTotals)
-    external_locks: ExternalLockTable = msgspec.field(default_factory=ExternalLockTable)
+    outbox: NotificationOutbox
+    totals: EndedTotals
+    external_locks: ExternalLockTable
 
 
 _encoder = BigIntegerEncoder()
 _state_decoder = msgspec.msgpack.Decoder(_State, strict=False)
-_job_decoder = msgspec.msgpack.Decoder(_JobWithOutputs, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_Job, strict=False)
 
 
 class SnapshotEncoder:
@@ -198,7 +185,7 @@ class SnapshotEncoder:
         )  # fmt: skip
 
     def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
-        if not job.cleaned_up or job.commit_stages[_CLEANUP].running:
+        if not job.cleaned_up:
             return cast(msgspec.Raw, _job(job))  # The struct encodes to the same bytes as its Raw form.
         if id not in self._unchanging:
             self._unchanging[id] = job, _encoder.encode(_job(job))
@@ -226,21 +213,29 @@ def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> Maste
 
 
 def _job(job: JobRecord) -> _Job:
-    saved = _Job(
-        job.submit, job.phase, [_stage(stage) for stage in job.stages.values()],
-        [_stage(stage) for stage in job.commit_stages.values()], job.counters, job.error, job.finished_ms,
-        job.cleanup_error, job.unsuccessful, list(job.workers_used), job.version,
-        SavedEventLog(job.history.ordinary, job.history.notable, job.history.count),
-        job.schemas.get(MAIN_OUTPUT, ""), job.has_mixed_schemas, job.is_counted, job.submitted_ms,
-        job.unsuccessful_count, job.written, job.lacks_lock,
-    )  # fmt: skip
-    if job.schemas.keys() - {MAIN_OUTPUT}:
-        return _JobWithOutputs(
-            **msgspec.structs.asdict(saved), exclusions=job.exclusions, losses=job.losses, schemas=job.schemas
-        )
-    if not job.has_host_records:
-        return saved
-    return _JobWithHosts(**msgspec.structs.asdict(saved), exclusions=job.exclusions, losses=job.losses)
+    return _Job(
+        submit=job.submit,
+        phase=job.phase,
+        stages=[_stage(stage) for stage in job.stages.values()],
+        commit_stages=[_stage(stage) for stage in job.commit_stages.values()],
+        counters=job.counters,
+        error=job.error,
+        finished_ms=job.finished_ms,
+        cleanup_error=job.cleanup_error,
+        unsuccessful=job.unsuccessful,
+        workers_used=list(job.workers_used),
+        version=job.version,
+        history=SavedEventLog(job.history.ordinary, job.history.notable, job.history.count),
+        schemas=job.schemas,
+        has_mixed_schemas=job.has_mixed_schemas,
+        is_counted=job.is_counted,
+        submitted_ms=job.submitted_ms,
+        unsuccessful_count=job.unsuccessful_count,
+        written=job.written,
+        lacks_lock=job.lacks_lock,
+        exclusions=job.exclusions,
+        losses=job.losses,
+    )
 
 
 def _stage(stage: Stage) -> _Stage:
@@ -313,14 +308,14 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
             state.assigned.job_cleaned_up(id, job.workers_used)
 
 
-def _restore_job(saved: _JobWithOutputs) -> JobRecord:
+def _restore_job(saved: _Job) -> JobRecord:
     return JobRecord(
         submit=saved.submit, phase=saved.phase, stages={one.spec.name: _restore_stage(one) for one in saved.stages},
         commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
         error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
         unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
         history=JobEventLog(saved.history.ordinary, saved.history.notable, saved.history.count),
-        schemas=saved.schemas or ({MAIN_OUTPUT: saved.schema} if saved.schema else {}),
+        schemas=saved.schemas,
         has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
         submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
         lacks_lock=saved.lacks_lock, exclusions=saved.exclusions, losses=saved.losses,

@@ -13,6 +13,7 @@ currently assigned attempts are objects.
 
 from __future__ import annotations
 
+import re
 import struct
 from array import array
 from collections.abc import Container, Iterator, Sequence
@@ -22,8 +23,9 @@ from itertools import islice
 
 import msgspec
 
+from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
-from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.values import (
     SHOWN_MAX,
     AttemptSize,
@@ -138,7 +140,7 @@ class PartitionSizes(msgspec.Struct):
         splits: dict[int, tuple[int, int]] = {}
         first = 0
         for partition in self.largest()[:SPLIT_MAX]:
-            if partition < 0:  # Older versions logged unvalidated partition numbers.
+            if partition < 0:  # The state machine does not rely on the leader's validation.
                 continue
             size = self.bytes[partition]
             merges = min(rule.parts_max, maps, -(-size // merge_bytes))
@@ -158,6 +160,7 @@ class PartitionSizes(msgspec.Struct):
 
 # --- tasks -----------------------------------------------------------------------------------------------------------
 
+_STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 DIGEST_MASK = (1 << 64) - 1
 COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP})  # They need no slot.
 
@@ -460,3 +463,14 @@ def _ascending(heap: list[int]) -> Iterator[int]:
         for child in (2 * index + 1, 2 * index + 2):
             if child < len(heap):
                 heappush(edge, (heap[child], child))
+
+
+def check_stages(stages: Sequence[StageSpec]) -> None:
+    """Raise SpecError unless the masters can schedule these stages. Changing the rules needs a new log level."""
+    reserved = {*COMMIT_KINDS, *(merges_name(spec.name) for spec in stages)}
+    for spec in stages:
+        if not _STAGE_NAME.fullmatch(spec.name):
+            raise SpecError(f"stage: found {spec.name[:100]!r}, allowed: up to 32 letters, digits, and _ . -")
+        if spec.name in reserved:
+            raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
+    check_graph(stages)

@@ -38,7 +38,6 @@ from jobrunner.protocol.client import (
     ListJobs,
     StageStatus,
     WorkerInfo,
-    is_linear,
     without_phases,
 )
 from jobrunner.protocol.cluster import Draining
@@ -169,8 +168,7 @@ def job_status(
     if error is not None and not error.traceback:  # An exception from user code is shown verbatim.
         error = reword_fields(error, "message")
     cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
-    with_graph = not (in_list or is_linear(job.submit.stages))
-    labels = {} if in_list else job.submit.labels or {}
+    labels = {} if in_list else job.submit.labels
     return JobStatus(
         job.submit.job,
         job.submit.name,
@@ -179,7 +177,7 @@ def job_status(
         job.submit.output,
         job.submit.submitted_ms,
         job.finished_ms,
-        [_stage_status(state, one, labels.get(name, ""), with_graph=with_graph) for name, one in job.stages.items()],
+        [_stage_status(state, one, labels.get(name, "")) for name, one in job.stages.items()],
         dict(sorted(job.counters.items())),
         error,
         job.cleaned_up,
@@ -201,7 +199,7 @@ def job_status(
         ahead=reason.ahead if reason else (),
         left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
         lock=external_lock_status(state, job) if job.submit.lock_service else None,
-        excluded=excluded_workers(job) if job.submit.hosts and not in_list else (),  # Older clients reject the field.
+        excluded=() if in_list else excluded_workers(job),
     )
 
 
@@ -223,7 +221,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     return msgspec.structs.replace(status, counters={OMITTED: len(status.counters)})
 
 
-def _stage_status(state: MasterState, stage: Stage, label: str, *, with_graph: bool) -> StageStatus:
+def _stage_status(state: MasterState, stage: Stage, label: str) -> StageStatus:
     attempts = dict(stage.ends)
     attempts["started"] = stage.started
     attempts["lost"] = stage.ends.get(EndCause.LOST_WORKER, 0)
@@ -233,9 +231,18 @@ def _stage_status(state: MasterState, stage: Stage, label: str, *, with_graph: b
     if stage.spec.tasks <= CHAINED_MAX:
         running -= sum(map(state.assigned.follows, stage.running.values()))
     spec = stage.spec
-    edges, output = (spec.edges, spec.output if spec.final else "") if with_graph else ((), "")
-    return StageStatus(spec.name, spec.kind, spec.tasks, stage.done, running, attempts, tuple(stage.run_times), edges,
-                       output, label)  # fmt: skip
+    return StageStatus(
+        name=spec.name,
+        kind=spec.kind,
+        tasks=spec.tasks,
+        done=stage.done,
+        running=running,
+        attempts=attempts,
+        run_times=tuple(stage.run_times),
+        edges=spec.edges,
+        output=spec.output if spec.final else "",
+        label=label,
+    )
 
 
 def _skew(job: JobRecord) -> JobSkew | None:

@@ -142,7 +142,14 @@ const flow = (job, now) => facts([
   ["Warnings", job.warnings.join("; ")],
 ]);
 
-// A stage's edges and output. Linear jobs have neither, because the order of the rows shows them.
+// Whether each stage reads only the one before it, so that the order of the rows shows the edges.
+function isChain(job) {
+  const declared = job.stages.filter((stage) => stage.kind !== "merge");
+  const reads = ({ edges }, before) => edges.length === 1 && edges[0].source === before.name && edges[0].kind !== "broadcast";
+  return declared.slice(1).every((stage, at) => reads(stage, declared[at]));
+}
+
+// A stage's edges and output.
 function links(stage) {
   const sources = stage.edges.map((edge) => (edge.kind === "broadcast" ? `${edge.source} (broadcast)` : edge.source));
   const text = [sources.length && `reads ${sources.join(", ")}`, stage.output && `writes ${stage.output}`].filter(Boolean).join("; ");
@@ -157,7 +164,7 @@ const stages = (job) => html`
       <th class="number">Failed</th><th class="number">Lost</th><th class="number">Median</th>
       <th class="number">Input</th><th class="number">Wrote</th></tr></thead>
     <tbody>${job.stages.map((stage) => html`
-      <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}${links(stage)}
+      <tr><th scope="row"><i class="swatch ${stage.kind}"></i>${stage.name}${isChain(job) ? nothing : links(stage)}
           ${stage.label ? html`<small class="functions">${stage.label}</small>` : nothing}</th>
         <td>${bar(stage.done, stage.tasks, stage.running)}</td>
         <td class="number">${count(stage.done)} of ${count(stage.tasks)}</td>

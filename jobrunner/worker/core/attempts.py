@@ -115,7 +115,8 @@ def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
 
 def outputs_here(start: Start, done: MapDone, owner: BlockOwner) -> MapOutputs:
     """Build the MapOutputs that a master would return for `start`, whose only input is the local output `done`."""
-    return MapOutputs(start.version, [owner], [0], [done.attempt.attempt], [done.token], [done.digest], [done.bytes])
+    version = start.inputs[0].version
+    return MapOutputs(version, [owner], [0], [done.attempt.attempt], [done.token], [done.digest], [done.bytes])
 
 
 def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:

@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.clock import update_median
 from jobrunner.ids import Hash, JobId, SlotOwner, StageName, Token
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.client import is_linear
+from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
 from jobrunner.protocol.worker import CHAINED_MAX, Ended, HeldAttempt, Start
 
@@ -245,7 +245,7 @@ _UNUSED_S = 5.0  # Idle timeout for shared slots.
 def is_tiny(plan: JobPlan) -> bool:
     """Return whether a job has one map and few enough reduces to be assigned as a single chain."""
     tasks = [stage.tasks for stage in plan.stages]
-    return tasks[0] == 1 and max(tasks) <= CHAINED_MAX and is_linear(plan.stages)
+    return tasks[0] == 1 and max(tasks) <= CHAINED_MAX and is_chain(plan.stages)
 
 
 class SlotOwners:

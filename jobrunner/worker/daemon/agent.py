@@ -384,7 +384,7 @@ class Agent:
             if is_known and len(self._idle_owners()) < _IDLE_MAX:
                 await self._import_modules(start, plan)
                 if self._pool.can_fork(owner := self._owners.owner(plan)):
-                    first_tasks = sum(stage.tasks for stage in plan.stages if not stage.inputs)
+                    first_tasks = sum(stage.tasks for stage in plan.stages if not stage.edges)
                     self.perform(self._core.expect(owner, first_tasks))
 
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:

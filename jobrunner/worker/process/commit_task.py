@@ -107,7 +107,7 @@ _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and
 
 def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     """Return the paths among `start.check` that this host cannot access."""
-    wanted = start.check or 0
+    wanted = start.check
     checks = [
         _input_check(number, plan.inputs[path.file])
         for number, path in enumerate(plan.input_paths, 1)

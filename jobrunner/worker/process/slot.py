@@ -80,7 +80,7 @@ class SlotProcess:
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
-        self._checked: tuple[str, int | None] | None = None  # The job and paths of the last access check that passed.
+        self._checked: tuple[str, int] | None = None  # The job and paths of the last access check that passed.
         self._checked_at = 0.0
 
     def serve(self) -> None:
@@ -140,7 +140,7 @@ class SlotProcess:
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
         """Return the inaccessible paths that explain an attempt's failure, if any."""
-        return () if start.check is None or self._plan is None else explain_failure(start, self._plan, error)
+        return () if self._plan is None else explain_failure(start, self._plan, error)
 
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
         start, self._plan = run.start, None

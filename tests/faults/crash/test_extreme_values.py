@@ -1,13 +1,7 @@
-"""Real masters survive extreme values, both in requests and in an existing log.
-
-`data/counter-overflow` is a master's directory from commit d6f242f. All three masters of that cluster crashed with
-an OverflowError, because a job's `nanoseconds` counter exceeded 64 bits. The log also has a live session of
-worker 0 on another machine, so the new worker joins under another id.
-"""
+"""Real masters survive extreme values, both in requests and in their log."""
 
 import asyncio
 import json
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -16,12 +10,7 @@ import msgspec
 import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
-from jobrunner.consensus.core.interfaces import ConsensusSettings
-from jobrunner.consensus.core.messages import Entry, EntryKind, Member
-from jobrunner.consensus.core.ready import HardState, Save
-from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import JobrunnerError
-from jobrunner.ids import MemberId
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.protocol.client import JobState, JobStatus, TransferLeadership
 from jobrunner.testing.local import LocalCluster
@@ -29,35 +18,14 @@ from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
 from tests.faults.fuzz.master import FuzzedMaster
 from tests.faults.fuzz.values import ExtremeValues
-from tests.support.crash_cluster import SETTINGS, attempts_run, cluster_for, committed_entries
-
-OLD_LOG = Path(__file__).parents[2] / "data" / "counter-overflow"
-OLD_SUM = 12 * 1_798_200_000_000_000_000
-
-
-def install_old_log(cluster: LocalCluster) -> None:
-    """Copy the old commands verbatim into the logs of a stopped cluster, which uses different ports."""
-    old = [entry for entry in committed_entries(OLD_LOG) if entry.kind == EntryKind.DATA]
-    entries = tuple(Entry(index, one.term, one.kind, one.data) for index, one in enumerate(old, 2))
-    members = tuple(Member(MemberId(one.member), one.id, one.address) for one in cluster.masters)
-    for one in members:
-        path = str(cluster.directory / f"master-{one.master_id}")
-        shutil.rmtree(path)
-        init_store(path, cluster_id=cluster.cluster.cluster_id, member=one.id, master_id=one.master_id, members=members)
-        store = Store.open(path, ConsensusSettings())
-        store.write(Save(HardState(entries[-1].term, None, entries[-1].index), entries))
-        store.sync()
-        store.close()
+from tests.support.crash_cluster import SETTINGS, attempts_run, cluster_for
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Yield a cluster that starts from the old log, with frequent snapshots and corruption checks."""
+    """Yield a cluster with frequent snapshots and corruption checks."""
     settings = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
     with cluster_for(tmp_path_factory.mktemp("extreme"), settings, workers=1) as cluster:
-        cluster_down(cluster.directory)
-        install_old_log(cluster)
-        cluster.reopen()
         yield cluster
 
 
@@ -75,12 +43,6 @@ def assert_no_master_failed(cluster: LocalCluster) -> None:
     assert answering == {one.address for one in cluster.masters}
     for log in cluster.directory.glob("master-*/master.log"):
         assert "Traceback" not in log.read_text()
-
-
-def test_masters_start_from_log_with_overflowing_counter(cluster: LocalCluster) -> None:
-    old = cluster.client.job("j-01maqbfq4h5hrm82ekyrg4915j")
-    assert old.counters()["nanoseconds"] == OLD_SUM
-    assert_no_master_failed(cluster)
 
 
 @pytest.mark.parametrize("amount", [2**64 - 1, -(2**63)])
@@ -143,8 +105,10 @@ def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path)
     assert_no_master_failed(cluster)
 
 
-def test_exact_sum_survives_a_restart_from_snapshots(cluster: LocalCluster) -> None:
-    assert_no_master_failed(cluster)
+def test_exact_sum_survives_a_restart(cluster: LocalCluster, tmp_path: Path) -> None:
+    amount = 2**64 - 1
+    job = count(cluster, tmp_path, [amount], [amount]).id
     cluster_down(cluster.directory)
     cluster.reopen()
-    test_masters_start_from_log_with_overflowing_counter(cluster)
+    assert cluster.client.job(job).counters()["nanoseconds"] == 2 * amount
+    assert_no_master_failed(cluster)

@@ -13,17 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from jobrunner import Client
 from jobrunner.api.handle import JobHandle
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import MemberRefused
 from jobrunner.protocol.client import JobState, MasterInfo
 from jobrunner.protocol.cluster import AddMaster, MasterList, cluster_view
-from jobrunner.rpc import dialing
-from jobrunner.rpc.channel import Hello
 from jobrunner.spec.load import resolve_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
@@ -170,16 +166,13 @@ def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
     assert cluster.client.jobs() is not None
 
 
-def test_learner_that_is_down_does_not_break_status(field: Testbed, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is not a voter. Clients that have only Raft are not told the quorums, because they reject unknown fields."""
+def test_learner_that_is_down_does_not_break_status(field: Testbed) -> None:
+    """It is not a voter."""
     cluster, learner = field.cluster, "f" * 32
     cluster.client.connection.call(AddMaster(7, learner, "127.0.0.1:1"), MasterList)
     try:
         info = cluster.status()
         assert (info.masters[-1].role, cluster_view(info).consensus.voters) == ("down", 3)
-        monkeypatch.setattr(dialing, "Hello", lambda *fields: replace(Hello(*fields), consensus=None))
-        with Client.from_dir(cluster.directory) as older:
-            assert older.cluster().consensus is None
     finally:
         cluster.client.remove_master(learner)
 

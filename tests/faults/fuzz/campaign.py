@@ -6,14 +6,13 @@ An extreme message is either generated from its type, or is a valid message with
     --------  ------------------------------------------  --------------------------------------------------------------
     requests  requests, which the leader validates        those below; the state's invariants; no contained exception;
                                                           every view can be built, fits in a frame and can be formatted
-    commands  log entries, as an older version may have   nothing raises in apply or in a tick; snapshots restore the
+    commands  log entries, as another version may have    nothing raises in apply or in a tick; snapshots restore the
               written them without validation             state; a restored replica stays equal
 """
 
 import asyncio
 import contextlib
 import re
-import traceback
 from collections import defaultdict
 from random import Random
 from types import SimpleNamespace
@@ -28,7 +27,6 @@ from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, ClientId, Hash, JobId, SessionId, StageName, TaskId, Token, job_id_from_number
 from jobrunner.master.apply.state_machine import INTERNAL_ERROR
 from jobrunner.master.service import handlers
-from jobrunner.master.service.validation import kills_of_invalid_jobs
 from jobrunner.master.state.commands import (
     LEVEL,
     AnyCommand,
@@ -69,7 +67,7 @@ from jobrunner.web.routes import StreamResult, TextResponse
 from tests.faults.fuzz.master import SETTINGS, FuzzedMaster, through_wire
 from tests.faults.fuzz.values import ExtremeValues, Live, variants
 from tests.support.master_invariants import check_state
-from tests.support.stage_graphs import GRAPHS
+from tests.support.stage_graphs import GRAPHS, chain_of
 
 REQUESTS = [kind for kind in variants(AnyMessage) if kind in FuzzedMaster().requests._handlers]
 COMMANDS = variants(AnyCommand)
@@ -134,20 +132,20 @@ class HonestPeers:
         return worker.RegisterWorker(f"dir{name}", str(self._count), name, f"host{name}:1", 1, host, 2, capacity)
 
     def _submit(self) -> client.SubmitWithBlobs:
-        rng, stages = self._rng, list[client.StageSpec]()
+        rng, chain = self._rng, list[tuple[str, TaskKind, int]]()
         letters, tasks = rng.choice(_PIPELINES), rng.choice((1, 2, 3))
         located = encode_locations([[DataHost("host0", is_private=True)]] * tasks)
         for number, letter in enumerate(letters):
             kind, tasks = (TaskKind.MAP, tasks) if letter == "m" else (TaskKind.REDUCE, 3)
-            name, reads = kind + "2" * (number > 1 or letters[:number] == "m" == letter), stages and stages[-1].name
-            stages.append(client.StageSpec(StageName(name), kind, tasks, number == len(letters) - 1, reads or ""))
+            chain.append((kind + "2" * (number > 1 or letters[:number] == "m" == letter), kind, tasks))
+        stages = chain_of(*chain)
         if is_graph := rng.random() < 0.3:
             stages = rng.choice(list(GRAPHS.values()))(3, 3)
         id, blobs = job_id_from_number(self._count), {blob_hash(data): data for data in (b"plan", b"code", located)}
         rules = client.HostRules((InputPath("/a", 0, 0, 1), InputPath("s3://b", 1, 0, 3)), rng.choice((2, 8)), 0, 0)
         job = client.SubmitJob(id, "job", f"/out/{id}", blob_hash(b"plan"), blob_hash(b"code"), stages, 3, 1, "user",
                                split=SplitRule(2, 1, 4) if letters == "mr" or is_graph else None,
-                               hosts=rules)  # fmt: skip
+                               rules=rules)  # fmt: skip
         return client.SubmitWithBlobs(job.located(blob_hash(located)) if rng.random() < 0.3 else job, blobs)
 
     def _end(self, running: AssignedAttempt) -> msgspec.Struct:
@@ -192,7 +190,7 @@ class HonestPeers:
 class Campaign:
     def __init__(self, seed: int, *, validated: bool) -> None:
         self._rng, self._validated = Random(seed), validated
-        self.master = FuzzedMaster(LEVEL if validated else 1 + seed % LEVEL)
+        self.master = FuzzedMaster()
         self._peers = HonestPeers(self.master, self._rng)
         self._values = ExtremeValues(self._rng, lambda: live_values(self.master.state))
         self._viewed: dict[JobId, int] = {}
@@ -205,7 +203,7 @@ class Campaign:
             if not self._validated:
                 stack.enter_context(patch.object(handlers, "validate", lambda message: message))
                 for name in ("validate_result", "without_invalid_weights"):
-                    stack.enter_context(patch.object(handlers, name, lambda job, item, *level: item))
+                    stack.enter_context(patch.object(handlers, name, lambda job, item: item))
             try:
                 asyncio.run(self._run(steps))
             except Exception as error:
@@ -223,24 +221,12 @@ class Campaign:
             for session in list(master.state.sessions.live):
                 if rng.random() < 0.7:
                     master.controller.on_heartbeat(self._peers.heartbeat(session), master.seconds)
-            self._tick()
+            master.tick()
             master.check_replica()
             if self._validated:
                 check_state(master.state)
                 assert all(job.error is None or job.error.kind != INTERNAL_ERROR for job in master.state.jobs.values())
                 await self._check_views(with_metrics=step % 10 == 0)
-
-    def _tick(self) -> None:
-        try:
-            self.master.tick()
-        except Exception as error:  # A real leader continues, and kills such jobs when it is elected.
-            kills = list(kills_of_invalid_jobs(self.master.state))
-            if not kills or _has_left_apply(error):
-                raise
-            for kill in kills:
-                self.master.apply(kill)
-            self.master.elect()
-            self.master.tick()
 
     async def _step(self, step: int) -> None:
         rng = self._rng
@@ -261,7 +247,7 @@ class Campaign:
         if isinstance(command, RaiseLevel):  # A master must stop at a level that it does not know.
             command = RaiseLevel(min(command.level, LEVEL))
         if isinstance(command, Submit) and any(one.tasks > SETTINGS.limits.tasks_max for one in command.job.stages):
-            return False  # Every version has refused this before proposing it.
+            return False  # The leader refuses this before proposing it.
         try:
             decode_entry(encode_entry(CommandEntry(1, 0, self.master.controller.epoch, command)))
         except _UNSENDABLE:
@@ -337,10 +323,10 @@ class Campaign:
         msgspec.json.encode(openlineage.run_event(notice, status, "namespace"))
 
 
+def _shown(value: object) -> str:
+    return re.sub(r"(.{1,8}?)\1{20,}", r"\1...", repr(value)[:100_000])[:2_000]
+
+
 def _has_left_apply(error: BaseException) -> bool:
     """Return whether an error was raised while an entry was applied. Elsewhere it would only fail its request."""
     return any(frame.f_code is FuzzedMaster.apply.__code__ for frame, _ in traceback.walk_tb(error.__traceback__))
-
-
-def _shown(value: object) -> str:
-    return re.sub(r"(.{1,8}?)\1{20,}", r"\1...", repr(value)[:100_000])[:2_000]

@@ -15,11 +15,11 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposa
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.handlers import Requests
 from jobrunner.master.service.server import MasterServer, pass_failpoints
-from jobrunner.master.state.commands import LEVEL, AnyCommand, CommandEntry, decode_entry, encode_entry
+from jobrunner.master.state.commands import AnyCommand, CommandEntry, decode_entry, encode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views import jobs
-from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.client import ClusterInfo, ConsensusInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.protocol.worker import Instruct
@@ -56,8 +56,8 @@ class _WorkerConnections:
 class FuzzedMaster:
     """A master under test. `replica` applies the same entries as `state`; `check_replica` reloads it."""
 
-    def __init__(self, level: int = LEVEL) -> None:
-        self.settings, self._level = SETTINGS, level
+    def __init__(self) -> None:
+        self.settings = SETTINGS
         self.state, self.replica = MasterState(), MasterState()
         self.seconds, self.index, self.epoch = 0.0, 0, 0
         self.applied: set[type] = set()
@@ -72,7 +72,6 @@ class FuzzedMaster:
         self.epoch += 1
         limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, sharing=sharing_rules(SETTINGS), gap_s=60)
         self.controller = Controller(Epoch(self.epoch), self.seconds, limits)
-        self.controller.level = self._level
 
     def apply(self, command: AnyCommand) -> object:
         """Apply a command to both replicas. Return its result or error."""
@@ -150,4 +149,6 @@ class FuzzedMaster:
     async def cluster_info(self) -> ClusterInfo:
         avoided = self.controller.health.reasons(self.seconds)
         workers = jobs.worker_infos(self.state, set(), avoided, self.controller.loads)
-        return ClusterInfo("c", 0, self.epoch, [(await self.member_info()).info], workers, {})
+        return ClusterInfo(
+            "c", 0, self.epoch, [(await self.member_info()).info], workers, {}, ConsensusInfo("raft", 1, 1, 1, [])
+        )

@@ -37,7 +37,7 @@ from jobrunner.spec.plan_values import DataHost
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.consensus.world import MS
-from tests.support.stage_graphs import GRAPHS
+from tests.support.stage_graphs import GRAPHS, chain_of, shuffle_from
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
@@ -60,14 +60,13 @@ class SimJob:
     failures_max: int
     replace: bool = False  # May replace another job's output.
     empty: float = 0.0  # Fraction of maps with empty output.
-    is_located: bool = False
     graph: str = ""  # A key of GRAPHS, or "" for a linear job.
 
     def hosts(self, partition: int) -> list[DataHost]:
         """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
         number = crc32(f"hosts {self.id}/{partition}".encode())
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
-        return ([], replicas, [DataHost("w0", is_private=True)])[number % 3] if self.is_located else []
+        return ([], replicas, [DataHost("w0", is_private=True)])[number % 3]
 
     def locations(self, stage: StageSpec) -> bytes:
         splits = range(stage.first_split, stage.first_split + stage.tasks) if stage.reads_splits else ()
@@ -104,14 +103,11 @@ class SimJob:
         if not self.chained:
             return [
                 StageSpec(MAP, TaskKind.MAP, self.maps, final=False),
-                StageSpec(REDUCE, TaskKind.REDUCE, self.reduces, final=True, reads=MAP),
+                StageSpec(REDUCE, TaskKind.REDUCE, self.reduces, final=True, edges=shuffle_from(MAP), is_foldable=True),
             ]
         names = CHAIN[: self.chained]
         kinds = (TaskKind.MAP, TaskKind.REDUCE, TaskKind.MAP, TaskKind.REDUCE)
-        return [
-            StageSpec(name, kind, self.reduces if reads else self.maps, name == names[-1], reads)
-            for name, kind, reads in zip(names, kinds, (StageName(""), *names), strict=False)
-        ]
+        return chain_of(*zip(names, kinds, (self.maps, self.reduces, self.reduces, self.reduces), strict=False))
 
     def schema_of(self, output: str, partition: int) -> str:
         """Return the schema that a partition's own values need, or "" for text. No schema fits two outputs."""
@@ -164,7 +160,7 @@ class SimJob:
         submit = SubmitJob(
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.failures_max,
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
-            resources=self.resources, hosts=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
+            resources=self.resources, rules=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             **self.sharing,
         )  # fmt: skip
         for position, blob in enumerate(map(self.locations, self.stages)):

@@ -17,7 +17,6 @@ from jobrunner.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from jobrunner.locks.table import PackedWinners
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD
 from jobrunner.master.state.commands import (
-    LATE_KILL_LEVEL,
     AnyCommand,
     CommandEntry,
     DropAttempts,
@@ -59,7 +58,7 @@ def _has_followers(state: MasterState, session: SessionId) -> bool:
 
 def _recorded_input(job: JobRecord, stage: Stage, partition: int) -> int:
     """Return the digest of a task's recorded input, independently of the masters. Simulated merges preserve sums."""
-    sources = [(job.stages[edge.source], edge.kind == EdgeKind.ONE_TO_ONE) for edge in stage.spec.inputs]
+    sources = [(job.stages[edge.source], edge.kind == EdgeKind.ONE_TO_ONE) for edge in stage.spec.edges]
     return combine_digests([source.digest[partition] if is_one else source.digest_sum for source, is_one in sources])
 
 
@@ -287,7 +286,7 @@ class ControlHistory:
     def _check_chain(self, job: JobRecord) -> None:
         """Check that each step's recorded output derives from the recorded output of the preceding steps."""
         for table in job.stages.values():
-            if table.spec.final or not table.spec.inputs or table.spec.kind == TaskKind.MERGE:
+            if table.spec.final or not table.spec.edges or table.spec.kind == TaskKind.MERGE:
                 continue
             for partition in range(len(table.state)):
                 if not table.done_token[partition]:
@@ -345,8 +344,6 @@ class ControlHistory:
         is_stranded = id in self._world.hosts.hindered and fitting <= self._world.hosts.hindered[id]
         allowed = {
             "commit_refused": True,
-            "killed": bool(job.submit.lock_service)
-            and state.level < LATE_KILL_LEVEL,  # Publication was awaiting the lock.
             "not_deterministic": self._world.job(id).fickle,
             "corrupt": id in self._damaged,
             "lost_worker": len(self._sessions) - len(state.sessions.live) >= job.submit.rules.losses_max,
@@ -376,7 +373,7 @@ class ControlHistory:
                             self._world.mark("lost output of a shared parent recomputed")
                         self._world.mark(
                             "lost output of a later step recomputed"
-                            if table.spec.inputs
+                            if table.spec.edges
                             else "lost map output recomputed"
                         )
 

@@ -277,7 +277,6 @@ class Master(Node):
             sharing=sharing_rules(settings), master=self.name, sinks=self.world.sinks.wanted,
         )  # fmt: skip
         self.leader = Controller(Epoch(epoch), self.now(), limits)
-        self.leader.level = self.world.level
         self._led_us = self.listened_us
         self.world.control.leads(self)
         self._announce()

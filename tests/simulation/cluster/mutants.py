@@ -24,7 +24,6 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases
 from jobrunner.master.scheduling.scheduler import Placer
 from jobrunner.master.state import jobs
-from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
@@ -143,7 +142,6 @@ def finding(seed: int, profile: Profile) -> str | None:
             seed, faults=faults, load=profile.load, cluster=profile.cluster,
             members=profile.members, hosts=profile.hosts,
         )  # fmt: skip
-        world.level = LEVEL if profile.hosts or profile is GRAPHS else world.level
         world.play_all(profile.play_ms * MS)
         world.finish((30_000 if profile.hosts else 6_000) * MS)
     except Exception as error:
@@ -378,7 +376,7 @@ def broadcast_edge_is_no_dependency(patch: Patch) -> None:
     def dependents(self: JobRecord, name: StageName) -> list[Stage]:
         found = [name]
         for other, stage in self.stages.items():
-            if any(edge.source in found and edge.kind != EdgeKind.BROADCAST for edge in stage.spec.inputs):
+            if any(edge.source in found and edge.kind != EdgeKind.BROADCAST for edge in stage.spec.edges):
                 found.append(other)
         return [self.stages[other] for other in found[1:]]
 

@@ -9,7 +9,7 @@ from jobrunner.ids import ClientId, Epoch, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.state.commands import (
-    HOSTS_LEVEL,
+    LEVEL,
     BeginClient,
     Command,
     CommandEntry,
@@ -26,22 +26,21 @@ from jobrunner.protocol.locks import Acquire, Delete, Put, Release, Transact
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
 
 
-def entries_of_jobs(seed: int, *, level: int = 1) -> list[bytes]:
-    """Return the entries applied in one simulated run. From log level 3, the run uses separate hosts."""
-    world = ControlWorld(seed, snapshots=False, hosts=level >= HOSTS_LEVEL)
-    world.level = level
+def entries_of_jobs(seed: int, *, hosts: bool) -> list[bytes]:
+    """Return the entries applied in one simulated run. With `hosts`, the workers have separate ones."""
+    world = ControlWorld(seed, snapshots=False, hosts=hosts)
     world.play_all()
     world.finish(HOSTS_BOUND_US)
     node = max(world.nodes.values(), key=lambda one: len(one.applied))
     return [entry.data for entry in node.applied if entry.kind == EntryKind.DATA]
 
 
-def entries_of_locks(seed: int, count: int = 300, *, level: int = 1, after: Sequence[bytes] = ()) -> list[bytes]:
+def entries_of_locks(seed: int, count: int = 300, *, after: Sequence[bytes] = ()) -> list[bytes]:
     """Generate entries for clients that open sessions, lock, write and leave, continuing from `after`."""
     rng, state, entries = Random(seed), MasterState(), []
     replay(state, list(after))
     for number in range(count):
-        entry = CommandEntry(level, number, max(Epoch(2), state.epoch), _draw(rng, state, number))
+        entry = CommandEntry(LEVEL, number, max(Epoch(2), state.epoch), _draw(rng, state, number))
         entries.append(encode_entry(entry))
         apply_entry(state, decode_entry(entries[-1]))
     return entries

@@ -121,7 +121,7 @@ class Run:
     def _is_denied(self, cause: EndCause, paths: int) -> bool:
         """Check paths, and end the attempt if this host cannot access one."""
         start = self._start
-        denials = () if start.check is None else self._world.hosts.denials(self._worker.name, start.attempt.job, paths)
+        denials = self._world.hosts.denials(self._worker.name, start.attempt.job, paths)
         if denials:
             self._ended(Failed(start.attempt, start.token, cause, "no access", denials=denials))
         return bool(denials)
@@ -155,7 +155,7 @@ class Run:
             if not self._is_denied(EndCause.INPUT_CHANGED, 2 << split):
                 self._raise(EndCause.INPUT_CHANGED)
             return
-        if stage.final or stage.inputs:
+        if stage.final or stage.edges:
             (self._seal if stage.final else self._leave)(input_digest)
             return
         digest = job.digest(split, start.token, world.rng)

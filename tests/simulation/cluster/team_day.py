@@ -40,6 +40,7 @@ from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Start, Stop
 from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
 from jobrunner.spec.settings import SessionSection, Settings
+from tests.support.stage_graphs import shuffle_from
 
 MAP, REDUCE = StageName("map"), StageName("reduce")
 HOUR_S = 3600.0
@@ -233,7 +234,7 @@ class TeamDay:
         maps = rng.choice((1, 1, 2, 5, 20, 20, 100, 400 if number % 10 == 0 else 10))
         stages = [
             StageSpec(MAP, TaskKind.MAP, maps, final=False),
-            StageSpec(REDUCE, TaskKind.REDUCE, max(1, maps // 10), final=True, reads=MAP),
+            StageSpec(REDUCE, TaskKind.REDUCE, max(1, maps // 10), final=True, edges=shuffle_from(MAP)),
         ]
         job, data = job_id_from_number(number), blob_hash(b"x")
         if not self.state.blobs.has(data):

@@ -57,7 +57,7 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_job_state_restored_at_any_point_matches_replay(seed: int) -> None:
     """An omitted field would surface only much later, on the one master that was restored."""
-    check_at_random_points(entries_of_jobs(seed, level=LEVEL if seed % 2 else 1), Random(seed))
+    check_at_random_points(entries_of_jobs(seed, hosts=seed % 2 == 1), Random(seed))
 
 
 @pytest.mark.parametrize("seed", range(1, 5 * SEEDS + 1))
@@ -85,8 +85,8 @@ def write_fixture(fixture: Path) -> None:
     members = (Member(member, 0, "127.0.0.1:1"),)
     settings = ConsensusSettings(segment_bytes_max=40_000)
     init_store(str(fixture), cluster_id="c", member=member, master_id=0, members=members)
-    jobs = entries_of_jobs(3, level=LEVEL)  # This seed has stage graphs and named outputs.
-    entries = [*jobs, *entries_of_locks(2, level=LEVEL, after=jobs)]
+    jobs = entries_of_jobs(3, hosts=True)  # This seed has stage graphs and named outputs.
+    entries = [*jobs, *entries_of_locks(2, after=jobs)]
     store = Store.open(str(fixture), settings)
     state = MasterState()
     for index, data in enumerate(entries, 2):

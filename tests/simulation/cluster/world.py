@@ -16,7 +16,6 @@ from random import Random
 from msgspec.structs import replace
 
 from jobrunner.ids import JobId, job_id_from_number
-from jobrunner.master.state.commands import GRAPH_LEVEL, LOCATIONS_LEVEL
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.spec.settings import Settings
 from tests.simulation.cluster.client import SimClient, SimJob
@@ -45,7 +44,6 @@ class ControlWorld(ConsensusWorld):
     node_class = Master
     nodes: dict[str, Master]  # type: ignore[assignment]
     attempt_timeout_s = 2.0
-    level = 1  # The log level. An entry that raised it would change the seeds known to detect mutants.
 
     def __init__(
         self, seed: int, variant: Variant = RAFT, *, faults: ControlFaults | None = None, load: Load | None = None,
@@ -209,10 +207,10 @@ class ControlWorld(ConsensusWorld):
             job_id_from_number(self.seed << 8 | number), f"/out{rng.randint(0, load.outputs - 1)}",
             maps=rng.choice(load.maps), reduces=rng.choice(load.reduces),
             fickle=rng.random() < self._control_faults.fickle, failures_max=rng.choice((2, 4)),
-            replace=rng.random() < 0.6, empty=load.empty, is_located=self.level >= LOCATIONS_LEVEL,
+            replace=rng.random() < 0.6, empty=load.empty,
         )  # fmt: skip
         draw = Random(f"graph {job.id}")  # Separate, so that linear jobs are the same with and without graphs.
-        if self.level >= GRAPH_LEVEL and draw.random() < load.graphs:
+        if draw.random() < load.graphs:
             job = dataclasses.replace(
                 job, graph=draw.choice(list(GRAPHS)), maps=max(2, job.maps), reduces=job.reduces or 2
             )

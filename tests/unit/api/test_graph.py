@@ -11,7 +11,7 @@ from jobrunner.api.graph import GraphBuilder
 from jobrunner.api.submission import make_request, prepare
 from jobrunner.functions.context import broadcast
 from jobrunner.planner.build import BuiltJob, with_locations
-from jobrunner.protocol.client import is_linear
+from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.locations import decode_locations
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import DataHost, Extent
@@ -97,12 +97,12 @@ def test_each_reading_stage_has_its_own_splits_paths_and_locations(tmp_path: Pat
     assert [stage.name for stage in built.submit.stages if stage.is_foldable] == ["totals"]
 
 
-def test_chain_is_submitted_as_linear_job(tmp_path: Path) -> None:
-    """Linear jobs run on masters of every log level."""
+def test_chain_is_recognized_by_its_shape(tmp_path: Path) -> None:
+    """Only a chain can run as a tiny job."""
     (tmp_path / "a").write_text("x\n")
     graph = GraphBuilder()
     graph.write(graph.reduce("sums", Sum(), graph.read("words", tmp_path / "a", words)))
-    assert is_linear(planned(graph.build(), tmp_path).submit.stages)
+    assert is_chain(planned(graph.build(), tmp_path).submit.stages)
 
 
 def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -> None:

@@ -14,11 +14,6 @@ from jobrunner.protocol.views import job_view
 from tests.support.cli_fakes import JOB, cluster_info, status_of
 
 
-def test_cluster_info_of_older_masters_means_raft() -> None:
-    assert "consensus" not in msgspec.to_builtins(cluster_info())
-    assert "consensus: raft; commit quorum 2 and election quorum 2 of 2 masters" in cluster_text(cluster_info())
-
-
 @pytest.mark.parametrize(("up", "warns"), [(2, True), (3, True), (4, False), (5, False)])
 @pytest.mark.parametrize(("leader", "remedy"), [(0, "do not stop master 0"), (None, "start the others")])
 def test_cluster_status_warns_if_no_leader_could_be_elected(

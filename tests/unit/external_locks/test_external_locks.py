@@ -10,7 +10,7 @@ from jobrunner.external_locks.holder import ExternalLockReport, LockHolder
 from jobrunner.external_locks.session import ExternalLockError, ExternalSessionEnded
 from jobrunner.external_locks.table import ExternalLock, ExternalLockResponse, ExternalLockState
 from jobrunner.ids import JobId, job_id_from_number
-from jobrunner.master.state.commands import EndAttempts, Kill, RaiseLevel, RecordExternalLock
+from jobrunner.master.state.commands import EndAttempts, Kill, RecordExternalLock
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status
@@ -175,18 +175,16 @@ def test_job_waiting_for_lock_can_be_killed(guarded: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("level", "outcome", "end"),
+    ("outcome", "end"),
     [
-        (2, "withdrawn", JobPhase.KILLED_CLEAN),
-        (2, "published", JobPhase.COMMITTED_CLEAN),
-        (1, "withdrawn", JobPhase.FAILED_CLEAN),  # The behaviour of older masters.
+        ("withdrawn", JobPhase.KILLED_CLEAN),
+        ("published", JobPhase.COMMITTED_CLEAN),
     ],
 )
 def test_kill_during_blocked_publication_determines_its_outcome(
-    guarded: FakeCluster, level: int, outcome: str, end: JobPhase
+    guarded: FakeCluster, outcome: str, end: JobPhase
 ) -> None:
     """Scripts retry failed jobs but not killed ones. The stopped publisher's report arrives too late."""
-    guarded.propose(RaiseLevel(level))
     publishing(guarded)
     (publisher,) = guarded.running("publish")
     say(guarded, ExternalLockState.WAITING, "host-7")

@@ -23,10 +23,6 @@ import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import CommitRefused, TaskError
 from jobrunner.formats.rows import RowBuffer
-from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
-from jobrunner.master.service.validation import validate_result
-from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import Failed, OutputDone
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.storage.partition_columns import partition_directory
 from jobrunner.testing import run_inline
@@ -144,15 +140,6 @@ def test_merged_schema_is_stable() -> None:
     assert merge_schemas(merged, one) == merge_schemas(merged, other) == merged
     assert merge_schemas('["str","int"]', one) == one
     assert merge_schemas(one, '{"a":"str"}') is None
-
-
-def test_masters_keep_rows_out_of_an_older_log() -> None:
-    """Masters below log level 4 would not merge such schemas."""
-    file = OutputFile("main", "part", 1, 1, "crc32:0", schema='{"a":"int"}')
-    done = OutputDone(AttemptId(job_id_from_number(1), StageName("map"), 0, 0), Token(1), [file], 0, {})
-    refused = validate_result(None, done, 3)
-    assert validate_result(None, done, 4) == done
-    assert isinstance(refused, Failed) and "upgrade all masters" in refused.message
 
 
 def test_csv_without_header_and_with_one_column(tmp_path: Path) -> None:

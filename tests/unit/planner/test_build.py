@@ -1,8 +1,5 @@
 """Building a plan and a SubmitJob from a JobSpec and a listing."""
 
-import zlib
-from pathlib import Path
-
 import msgspec
 import pytest
 
@@ -17,8 +14,9 @@ from jobrunner.protocol.values import SplitRule, TaskKind
 from jobrunner.spec.job import job_spec
 from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
-from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, OutputSection, Settings
+from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
 from jobrunner.storage.listing import Listing
+from tests.support.stage_graphs import one_to_one_from, shuffle_from
 
 
 def built(
@@ -61,7 +59,7 @@ def test_stages_are_named_map_and_reduce() -> None:
     """These names appear in task ids in logs, event histories and paths."""
     assert built().submit.stages == [
         StageSpec("map", TaskKind.MAP, 3, final=False),
-        StageSpec("reduce", TaskKind.REDUCE, 2, final=True, reads="map"),
+        StageSpec("reduce", TaskKind.REDUCE, 2, final=True, edges=shuffle_from("map")),
     ]
 
 
@@ -78,11 +76,11 @@ def test_steps_are_chained_and_last_one_is_final() -> None:
     job = built(steps=(only_map, both, Step(map=len, reduce=max, sort_values=True), only_map))
     assert job.submit.stages == [
         StageSpec("1-map", TaskKind.MAP, 3, final=False),
-        StageSpec("2-map", TaskKind.MAP, 3, final=False, reads="1-map"),
-        StageSpec("2-reduce", TaskKind.REDUCE, 2, final=False, reads="2-map"),
-        StageSpec("3-map", TaskKind.MAP, 2, final=False, reads="2-reduce"),
-        StageSpec("3-reduce", TaskKind.REDUCE, 2, final=False, reads="3-map"),
-        StageSpec("4-map", TaskKind.MAP, 2, final=True, reads="3-reduce"),
+        StageSpec("2-map", TaskKind.MAP, 3, final=False, edges=one_to_one_from("1-map")),
+        StageSpec("2-reduce", TaskKind.REDUCE, 2, final=False, edges=shuffle_from("2-map")),
+        StageSpec("3-map", TaskKind.MAP, 2, final=False, edges=one_to_one_from("2-reduce")),
+        StageSpec("3-reduce", TaskKind.REDUCE, 2, final=False, edges=shuffle_from("3-map")),
+        StageSpec("4-map", TaskKind.MAP, 2, final=True, edges=one_to_one_from("3-reduce")),
     ]
     shuffles = [stage.shuffle for stage in job.plan.stages if stage.kind is TaskKind.MAP]
     assert [shuffle.reducers for shuffle in shuffles] == [1, 2, 2, 0]
@@ -118,7 +116,7 @@ def test_log_holds_limited_code_and_only_short_plans() -> None:
     small = msgspec.structs.replace(Settings(), limits=LimitsSection(job_bytes_max=65_536))
     submit = built(sizes=range(1, 30_000), settings=small).submit
     assert [large.hash for large in submit.large_blobs] == [submit.plan] and submit.blobs == (submit.code,)
-    assert submit.large_blobs[0].bytes > 65_536 and built().submit.large is msgspec.UNSET
+    assert submit.large_blobs[0].bytes > 65_536 and not built().submit.large_blobs
 
 
 def test_too_many_tasks_are_rejected_naming_setting() -> None:
@@ -159,25 +157,3 @@ def test_tasks_receive_whole_settings_sections() -> None:
     sections = settings.attempt, settings.input, settings.output, settings.shuffle, settings.storage
     for section, part in zip(sections, parts, strict=True):
         assert msgspec.structs.asdict(section).items() <= msgspec.structs.asdict(part).items()
-
-
-def test_plan_of_older_client_keeps_its_settings() -> None:
-    job = built()
-    fields = msgspec.msgpack.decode(zlib.decompress(job.blobs[job.submit.plan]))
-    del fields["output_settings"], fields["storage"]
-    fields |= {"publish_tries_max": 3, "retry_ms": 7, "storage_config_dir": "/c"}
-    plan = decode_plan(zlib.compress(msgspec.msgpack.encode(fields)))
-    assert plan.output_settings == OutputSection(publish_attempts_max=3, retry_ms=7) and plan.storage.config_dir == "/c"
-
-
-def test_plan_of_client_from_before_stage_graphs_is_upgraded() -> None:
-    """Workers are upgraded before clients. The file has three steps and two inputs."""
-    plan = decode_plan((Path(__file__).parents[2] / "data" / "linear.plan").read_bytes())
-    assert [(one.name, one.step, one.shuffle.reducers, one.shuffle.sort_values) for one in plan.stages] == [
-        ("1-map", 0, 3, False),
-        ("1-reduce", 0, 3, False),
-        ("2-map", 1, 1, False),
-        ("3-map", 2, 3, True),
-        ("3-reduce", 2, 3, True),
-    ]
-    assert [type(load_format(plan.input_of(file).format)).__name__ for file in (0, 1)] == ["Text", "Csv"]

@@ -25,13 +25,14 @@ from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan
 from jobrunner.protocol.values import Share, TaskKind
-from jobrunner.protocol.worker import BlockOwner, MapDone, MapOutputs, Start
+from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import OutputSection
 from tests.support.shuffle_pipeline import key_order, model
+from tests.support.stage_graphs import shuffle_from
 
 TEXTS = ["", "a", "b", "ab", "abcdefgh", "abcdefghi", "é", "longer than eight", "a\x00", "\x06"]
 KEYS: list[list[Any]] = [
@@ -112,7 +113,7 @@ class Case:
         )
         maps = StagePlan(StageName("map"), TaskKind.MAP, len(splits), not self.reducers, step=0, shuffle=shuffle)
         reduces = StagePlan(
-            StageName("reduce"), TaskKind.REDUCE, self.reducers, True, maps.name, step=0, shuffle=shuffle
+            StageName("reduce"), TaskKind.REDUCE, self.reducers, True, shuffle_from(maps.name), step=0, shuffle=shuffle
         )
         return JobPlan(
             JobId("j-x"), output, inputs, OutputSection(), "test", Hash(""), {}, Splits.pack(splits), [maps, reduces],
@@ -126,7 +127,8 @@ class Case:
         def attempt(function: Any, kind: TaskKind, number: int, reads: str = "", **how: Any) -> Any:
             self._token += 1
             id = AttemptId(JobId("j-x"), StageName(kind.name.lower()), number, 0)
-            start = Start(id, Token(self._token), kind, Hash(""), StageName(reads), share=how.get("share"))
+            inputs = (EdgeInput(StageName(reads), share=how.get("share")),) if reads else ()
+            start = Start(id, Token(self._token), kind, Hash(""), inputs)
             directory, scratch = str(self.home), str(self.home / "scratch")
             run = ipc.ExecuteAttempt(
                 start, "", directory, scratch, "here", "", outputs=(ipc.Outputs(how["outputs"]),) if reads else ()

@@ -8,16 +8,13 @@ import pytest
 
 from jobrunner.ids import AttemptId, JobId, SessionId, job_id_from_number
 from jobrunner.master.state.commands import (
-    LEVEL,
     DrainWorkers,
     EndSession,
     LeaveSession,
     LoseOutput,
     PutChunk,
-    RaiseLevel,
     RegisterSession,
     Submit,
-    job_at_level,
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.snapshot import decode_state, encode_state
@@ -29,6 +26,7 @@ from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, 
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
 from jobrunner.spec.plan_values import DataHost
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
+from tests.support.stage_graphs import shuffle_from
 
 PATHS = ("/out", "/a", "/b")  # The first half of the maps reads /a, the second /b.
 OPTIONS = pytest.mark.parametrize(
@@ -48,7 +46,6 @@ class Hosts(FakeCluster):
 
     def __init__(self, workers: int, slots: int = 2) -> None:
         super().__init__()
-        self.propose(RaiseLevel(LEVEL))
         self.slots = slots
         self.lacks: dict[int, Sequence[str]] = {}
         self.kind = DenialKind.DEFINITE
@@ -80,11 +77,11 @@ class Hosts(FakeCluster):
         for data in (b"code", locations):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, maps, final=not reduces)]
-        stages += [StageSpec(REDUCE, TaskKind.REDUCE, reduces, True, MAP)] if reduces else []
+        stages += [StageSpec(REDUCE, TaskKind.REDUCE, reduces, True, shuffle_from(MAP))] if reduces else []
         inputs = (InputPath("/a", 0, 0, maps // 2), InputPath("/b", 1, maps // 2, maps))
         code, output = blob_hash(b"code"), "/out" if job == JOB else f"/{job}"
         submit = SubmitJob(
-            job, "wc", output, code, code, stages, 4, 1, resources=resources, hosts=HostRules(inputs, **rules)
+            job, "wc", output, code, code, stages, 4, 1, resources=resources, rules=HostRules(inputs, **rules)
         )
         self.propose(Submit(submit.located(blob_hash(locations)) if located else submit))
 
@@ -128,9 +125,9 @@ class Hosts(FakeCluster):
             cause = EndCause.NO_ACCESS if checked else EndCause.STORAGE
             del self.held[session][start.token]
             self.report(session, Failed(task, start.token, cause, "no access", denials=denials))
-        elif start.reads and not job.stages[MAP].complete:
+        elif start.inputs and not job.stages[MAP].complete:
             pass  # It waits for the map output.
-        elif start.reads and (lost := self._unreachable(number, job)):
+        elif start.inputs and (lost := self._unreachable(number, job)):
             del self.held[session][start.token]
             self.propose(LoseOutput(task, lost, LossKind.UNREACHABLE))
         else:
@@ -414,7 +411,7 @@ def test_repeatedly_vanishing_map_output_fails_job() -> None:
     cluster = Hosts(1)
     cluster.begin(maps=2, reduces=5)
     for _ in range(100):
-        cluster.step(but=lambda start: bool(start.reads))
+        cluster.step(but=lambda start: bool(start.inputs))
         for session, start in cluster.running("reduce")[:1]:
             del cluster.held[session][start.token]
             lost = AttemptId(JOB, MAP, 0, cluster.record.stages[MAP].done_attempt[0])
@@ -508,16 +505,3 @@ def test_losses_spread_over_tasks_do_not_fail_job() -> None:
     cluster.begin(maps=20, reduces=0, losses_max=3)
     assert len(kill_workers_of(cluster, lambda start: start.attempt.attempt == 0, lambda number: None)) == 20
     assert cluster.job is JobState.COMMITTED
-
-
-def test_state_below_level_3_is_readable_by_older_masters() -> None:
-    cluster = FakeCluster()
-    session = cluster.register(0)
-    cluster.propose(PutChunk(code := blob_hash(b"code"), 0, 4, b"code"))
-    stages = [StageSpec(MAP, TaskKind.MAP, 2, final=True)]
-    cluster.propose(Submit(job_at_level(SubmitJob(JOB, "wc", "/out", code, code, stages, 4, 1, hosts=HostRules()), 2)))
-    cluster.tick()
-    cluster.tick()
-    assert [start.check for _, start in cluster.running("setup")] == [None]
-    cluster.propose(EndSession(session, "lost"))
-    assert not cluster.state.jobs[JOB].has_host_records and b"hosts" not in encode_state(cluster.state)

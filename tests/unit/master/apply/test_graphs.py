@@ -1,17 +1,12 @@
 """Stage graphs on the masters: validation, log levels, readiness, and recomputation of lost output."""
 
-import asyncio
-
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.errors import Refused, SpecError
-from jobrunner.master.state.commands import GRAPH_LEVEL
-from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import StageSpec, SubmitJob, SubmitWithBlobs, check_graph
+from jobrunner.errors import SpecError
+from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.values import EndCause, PartitionWeight, SplitRule, Weights
 from jobrunner.protocol.worker import HeldAttempt, MapDone, Verdict, WorkerHeartbeat
-from tests.faults.fuzz.master import FuzzedMaster
 from tests.support.fake_cluster import JOB
 from tests.support.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
 from tests.support.step_cluster import Chain
@@ -34,17 +29,6 @@ SOURCE = stage("a", 2)
 def test_error_names_invalid_stage_of_graph(stages: list[StageSpec], message: str) -> None:
     with pytest.raises(SpecError, match=message):
         check_graph(stages)
-
-
-def test_graph_is_refused_until_all_masters_are_upgraded() -> None:
-    master, blob = FuzzedMaster(GRAPH_LEVEL - 1), blob_hash(b"blob")
-    request = SubmitWithBlobs(SubmitJob(JOB, "job", "/out", blob, blob, diamond(2, 2), 1, 1), {blob: b"blob"})
-    master.tick()
-    with pytest.raises(Refused, match="log level 4"):
-        asyncio.run(master.requests.handle(request))
-    master.controller.level = GRAPH_LEVEL
-    asyncio.run(master.requests.handle(request))
-    assert JOB in master.state.jobs
 
 
 def test_stage_waits_for_all_parents() -> None:

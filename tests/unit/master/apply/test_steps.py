@@ -12,6 +12,7 @@ from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import LossKind, Verdict
 from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.stage_graphs import one_to_one_from
 from tests.support.step_cluster import STAGES, Chain
 
 
@@ -25,7 +26,7 @@ def test_step_starts_when_previous_step_is_done(chain: Chain) -> None:
     for stage, verdict in (("1-map", "accepted"), ("1-reduce", "accepted"), ("2-map", "accepted"), ("2-reduce", "won")):
         chain.tick()
         chain.tick()
-        shares = [(start.reads, start.share) for _, start in chain.running(stage)]
+        shares = [(start.inputs[0].stage, start.inputs[0].share) for _, start in chain.running(stage)]
         if stage == "2-map":
             assert sorted(shares, key=str) == [("1-reduce", Share(0, 0, 1)), ("1-reduce", Share(0, 1, 2))]
         assert set(chain.end(stage)) == {Verdict(verdict)}
@@ -134,7 +135,7 @@ def test_differing_rerun_of_first_step_fails_job_after_seal(chain: Chain) -> Non
 
 def test_readers_see_lost_owners_only_for_unneeded_output() -> None:
     """A lost but unneeded output must not block the second step's other maps from fetching their input."""
-    chain = Chain([*STAGES[:2], StageSpec(StageName("2-map"), TaskKind.MAP, 2, True, StageName("1-reduce"))])
+    chain = Chain([*STAGES[:2], StageSpec(StageName("2-map"), TaskKind.MAP, 2, True, one_to_one_from("1-reduce"))])
     chain.end("1-map")
     chain.end("1-reduce")
     table = chain.table("1-reduce")

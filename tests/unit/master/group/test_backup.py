@@ -96,7 +96,7 @@ def test_restore_ends_all_sessions_and_releases_or_delays_their_holdings() -> No
 def test_event_history_records_time_of_restore() -> None:
     """Attempts and map output must not appear to have been lost in 1970."""
     cluster = FakeCluster()
-    cluster.propose(RaiseLevel(2))
+    cluster.propose(RaiseLevel(1))
     start_job(cluster, maps=4)
     finish_maps(cluster)
     history = cluster.state.jobs[JOB].history

@@ -7,6 +7,7 @@ from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Failed, MapDone, OutputDone
 from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
+from tests.support.stage_graphs import shuffle_from
 
 
 def propose_with_follow_ups(cluster: FakeCluster, command: AnyCommand) -> list[AnyCommand]:  # noqa: F811
@@ -47,7 +48,7 @@ def test_each_phase_of_small_job_proposes_next_as_follow_up(cluster: FakeCluster
         cluster.state.blobs.put(blob_hash(data), 0, len(data), data)
     stages = [
         StageSpec(StageName("map"), TaskKind.MAP, 2, final=False),
-        StageSpec(StageName("reduce"), TaskKind.REDUCE, 1, final=True, reads=StageName("map")),
+        StageSpec(StageName("reduce"), TaskKind.REDUCE, 1, final=True, edges=shuffle_from(StageName("map"))),
     ]
     submit = Submit(SubmitJob(JOB, "wc", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1))
     assert [type(one) for one in propose_with_follow_ups(cluster, submit)] == [Assign]

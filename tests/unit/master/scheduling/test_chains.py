@@ -4,13 +4,11 @@ import pytest
 
 from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.state.commands import (
-    LEVEL,
     CommitJob,
     DropAttempts,
     EndAttempts,
     EndSession,
     Placement,
-    RaiseLevel,
     Speculate,
 )
 from jobrunner.master.state.snapshot import decode_state, encode_state
@@ -54,7 +52,6 @@ def test_job_with_one_reduce_per_slot_counts_as_tiny(
     is_whole: bool,
 ) -> None:
     """That is the default number of reduces."""
-    cluster.propose(RaiseLevel(LEVEL))
     session, (set_up, *followers) = begin(cluster, slots, reduces)
     assert len(followers) == (1 + reduces if is_whole else 0)
     cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
@@ -190,24 +187,6 @@ def test_chain_requires_free_slot(cluster: FakeCluster) -> None:  # noqa: F811
 
 def test_four_reduces_are_not_chained_on_one_slot_while_workers_are_idle(cluster: FakeCluster) -> None:  # noqa: F811
     """The reduces may be slow."""
-    cluster.propose(RaiseLevel(LEVEL))
     cluster.register(2, slots=1)
     begin(cluster, slots=1, reduces=4)
     assert cluster.running("setup") and not cluster.running("reduce")
-
-
-def test_chained_attempt_that_never_starts_is_revoked(cluster: FakeCluster) -> None:  # noqa: F811
-    """Older workers start only three chained attempts, so the job would otherwise wait forever."""
-    cluster.propose(RaiseLevel(LEVEL))
-    session, (*others, last) = begin(cluster, slots=8, reduces=4)
-    for start in others:
-        cluster.finish(session, start)
-    heartbeat = WorkerHeartbeat(
-        session, cluster.leader.epoch, cluster.sequence[session], [HeldAttempt(last.token, False)]
-    )
-    for _ in range(2):
-        cluster.leader.on_heartbeat(heartbeat, cluster.now)
-    cluster.tick(beats=False)
-    assert last.token not in cluster.state.assigned.by_token
-    cluster.run()
-    assert cluster.job == "committed"

@@ -3,19 +3,18 @@
 from collections.abc import Sequence
 from random import Random
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.errors import Refused
 from jobrunner.ids import JobId, SessionId, job_id_from_number
-from jobrunner.master.apply.pinning import LOCAL_MAPS, REMOTE_MAPS
+from jobrunner.master.apply.map_locality import LOCAL_MAPS, REMOTE_MAPS
 from jobrunner.master.scheduling import locality
-from jobrunner.master.state.commands import LEVEL, PutChunk, RegisterSession, Submit, job_at_level
+from jobrunner.master.state.commands import PutChunk, RegisterSession, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
+from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import Failed
@@ -43,7 +42,6 @@ class Hosts(FakeCluster):
 
     def begin(
         self, splits: Sequence[Sequence[DataHost]], job: JobId = JOB, *, resources: ResourceRequest = ResourceRequest(),
-        level: int = LEVEL,
         blob: bytes = b"",
     ) -> None:  # fmt: skip
         blob, code = blob or encode_locations(splits), blob_hash(b"code")
@@ -51,7 +49,7 @@ class Hosts(FakeCluster):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
         stages = [StageSpec(MAP, TaskKind.MAP, len(splits), final=True)]
         submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, resources=resources)
-        self.propose(Submit(job_at_level(submit.located(blob_hash(blob)) if blob else submit, level)))
+        self.propose(Submit(submit.located(blob_hash(blob)) if blob else submit))
 
     def settle(self) -> dict[int, SessionId]:
         """Start all runnable maps and return the worker of each."""
@@ -75,10 +73,11 @@ def test_locations_change_where_maps_run_but_not_how_many(slots: list[int], jobs
     """Each job gets the same slots as without locations, and no worker skips a data-local map."""
     plain, located = Hosts(*slots), Hosts(*slots)
     splits_of = {job_id_from_number(number): splits for number, splits in enumerate(jobs)}
-    for cluster, level in ((plain, 1), (located, LEVEL)):
-        for job, splits in splits_of.items():
-            cluster.begin(splits, job, level=level)
-        cluster.settle()
+    for job, splits in splits_of.items():
+        plain.begin([[] for _ in splits], job)
+        located.begin(splits, job)
+    plain.settle()
+    located.settle()
     assert located.state.assigned.slots.jobs == plain.state.assigned.slots.jobs
     for session, start in located.running("map"):
         host, splits = HOSTS[located.workers.index(session)], splits_of[start.attempt.job]
@@ -114,27 +113,6 @@ def test_single_map_runs_on_its_host_and_elsewhere_after_failure() -> None:
     assert cluster.settle() == {0: cluster.workers[1]}
     cluster.fail_at(cluster.workers[1], EndCause.STORAGE)
     assert cluster.settle() == {0: cluster.workers[0]}
-
-
-@pytest.mark.parametrize(
-    ("host", "worker", "cpus"),
-    [(PRIVATE, 0, 1), (HOSTS[0], 1, 1), (DataHost("laptop", is_private=True), 1, 1), (PRIVATE, 1, 2)],
-    ids=["on its own host", "in a shared store", "no worker there", "its worker is too small"],
-)
-def test_missing_input_fails_job_below_level_3_if_no_other_host_has_it(host: DataHost, worker: int, cpus: int) -> None:
-    """Old log entries must replay to the same state."""
-    cluster = Hosts(1, 2)
-    cluster.begin([[host]] * 3, resources=ResourceRequest(1_000 * cpus))
-    cluster.settle()
-    cluster.fail_at(cluster.workers[worker], EndCause.INPUT_CHANGED)
-    assert cluster.state.jobs[JOB].state is JobState.FAILED
-
-
-def test_level_1_log_contains_no_locations() -> None:
-    """An older master rejects unknown fields."""
-    cluster = Hosts(1)
-    cluster.begin([[PRIVATE]], level=1)
-    assert b"locations" not in msgspec.msgpack.encode(cluster.state.jobs[JOB].submit) + encode_state(cluster.state)
 
 
 def test_job_with_corrupt_locations_is_rejected() -> None:

@@ -11,7 +11,6 @@ from jobrunner.errors import Refused, SpecError, Unavailable
 from jobrunner.ids import JobId, SessionId, StageName, job_id_from_number
 from jobrunner.master.service.server import MasterServer
 from jobrunner.master.state.commands import (
-    LEVEL,
     Assign,
     DropAttempts,
     EndAttempts,
@@ -44,6 +43,7 @@ from tests.faults.fuzz.campaign import COMMANDS, REQUESTS, Campaign
 from tests.faults.fuzz.master import FuzzedMaster, through_wire
 from tests.faults.fuzz.values import SCHEMAS
 from tests.support.master_invariants import check_state
+from tests.support.stage_graphs import shuffle_from
 
 MAP, REDUCE, SETUP, CLEANUP = map(StageName, ("map", "reduce", "setup", "cleanup"))
 BLOB = blob_hash(b"blob")
@@ -69,8 +69,8 @@ def test_fuzzed_commands_can_be_applied() -> None:
 class Scene(FuzzedMaster):
     """A master with two workers."""
 
-    def __init__(self, level: int = LEVEL, slots: int = 4) -> None:
-        super().__init__(level)
+    def __init__(self, slots: int = 4) -> None:
+        super().__init__()
         self.workers: list[SessionId] = [
             self.ask(RegisterWorker(f"d{n}", "p", n, f"w{n}:1", 1, HostInfo("h", "b", "n"), slots)).session
             for n in range(2)
@@ -150,7 +150,7 @@ def test_invalid_output_fails_job_naming_field() -> None:
     assert "schema: found 'no JSON'" in scene.ask(GetJob(job)).error.message
 
 
-def test_schemas_from_old_log_merge_without_exception() -> None:
+def test_unvalidated_schemas_merge_without_exception() -> None:
     short = [schema for schema in SCHEMAS if len(schema) < 100_000]
     merged = {merge_schemas(one, other) for one in short for other in short if one != other}
     assert '["float","str"]' in merged and all(schema.encode() for schema in merged if schema)
@@ -201,9 +201,8 @@ def test_schema_larger_than_frame_fails_job() -> None:
 # --- event orders found by the fuzzer ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("level", [2, LEVEL])
-def test_abandoned_cleanup_with_speculative_attempt_leaves_readable_snapshot(level: int) -> None:
-    scene = Scene(level)
+def test_abandoned_cleanup_with_speculative_attempt_leaves_readable_snapshot() -> None:
+    scene = Scene()
     job = scene.start()
     scene.apply(Kill(job, ""))
     first = scene.assign(job, CLEANUP)
@@ -215,10 +214,9 @@ def test_abandoned_cleanup_with_speculative_attempt_leaves_readable_snapshot(lev
     scene.beat_and_tick()
 
 
-@pytest.mark.parametrize("level", [2, LEVEL])
-def test_chain_with_already_finished_setup_keeps_slot_index_consistent(level: int) -> None:
-    scene = Scene(level)
-    stages = [StageSpec(MAP, TaskKind.MAP, 1, False), StageSpec(REDUCE, TaskKind.REDUCE, 1, True, MAP)]
+def test_chain_with_already_finished_setup_keeps_slot_index_consistent() -> None:
+    scene = Scene()
+    stages = [StageSpec(MAP, TaskKind.MAP, 1, False), StageSpec(REDUCE, TaskKind.REDUCE, 1, True, shuffle_from(MAP))]
     job, worker = scene.start(stages=stages), scene.workers[0]
     scene.apply(Assign([Placement(job, stage, 0, worker, stage != SETUP) for stage in (SETUP, MAP, REDUCE)]))
     scene.check()

@@ -24,6 +24,7 @@ from jobrunner.protocol.values import (
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone, OutputDone, Start, Verdict
 from jobrunner.spec.column_types import merge_schemas
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
+from tests.support.stage_graphs import shuffle_from
 
 PARTS = StageName("reduce-parts")
 RULE = SplitRule(factor=3, bytes_min=100, parts_max=2)
@@ -40,7 +41,10 @@ class Splitting(FakeCluster):
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
-        stages = [StageSpec(MAP, TaskKind.MAP, MAPS, False), StageSpec(REDUCE, TaskKind.REDUCE, REDUCES, True, MAP)]
+        stages = [
+            StageSpec(MAP, TaskKind.MAP, MAPS, False),
+            StageSpec(REDUCE, TaskKind.REDUCE, REDUCES, True, shuffle_from(MAP), is_foldable=True),
+        ]
         submit = SubmitJob(JOB, "wc", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1, split=rule)
         self.propose(Submit(submit))
         self.run_stage("setup")
@@ -54,8 +58,8 @@ class Splitting(FakeCluster):
 
     def input_digest(self, start: Start) -> int:
         """Return the digest of the input that an attempt would read now."""
-        table = self.job.stages[start.reads]
-        share = start.share or Share(0, 0, table.spec.tasks)
+        table = self.job.stages[start.inputs[0].stage]
+        share = start.inputs[0].share or Share(0, 0, table.spec.tasks)
         return sum(table.digest[share.first : share.last]) & DIGEST_MASK
 
     def result(self, start: Start, digest: int | None = None, input_digest: int | None = None) -> MapDone | OutputDone:
@@ -103,7 +107,7 @@ def test_partition_far_above_median_is_split(cluster: Splitting) -> None:
     assert cluster.end("reduce") == [Verdict.WON] * 2
     assert cluster.end("reduce-parts") == [Verdict.ACCEPTED] * 2
     _, start = cluster.start_of("reduce", HEAVY)
-    assert (start.reads, start.share) == (PARTS, Share(0, 0, 2))
+    assert (start.inputs[0].stage, start.inputs[0].share) == (PARTS, Share(0, 0, 2))
     assert cluster.end("reduce") == [Verdict.WON]
     assert cluster.job.all_sealed()
 

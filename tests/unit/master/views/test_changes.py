@@ -2,16 +2,13 @@
 
 import pytest
 
-from jobrunner.master.state.commands import RaiseLevel
 from jobrunner.master.views.jobs import ChangeLog
 from tests.support.fake_cluster import JOB, FakeCluster, finish_maps, start_job
 
 
 @pytest.fixture
 def cluster() -> FakeCluster:
-    cluster = FakeCluster()
-    cluster.propose(RaiseLevel(2))
-    return cluster
+    return FakeCluster()
 
 
 def test_subscriber_receives_each_change_once(cluster: FakeCluster) -> None:

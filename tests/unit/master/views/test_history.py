@@ -5,7 +5,7 @@ import pytest
 from jobrunner.cli.present import history_text, lock_history_text, of_attempt
 from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, ClientId, TaskId, Token
-from jobrunner.master.state.commands import EndSession, RaiseLevel
+from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import job_history
 from jobrunner.protocol.client import GetHistory, JobHistory
@@ -18,9 +18,7 @@ from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_map
 
 @pytest.fixture
 def cluster() -> FakeCluster:
-    cluster = FakeCluster()
-    cluster.propose(RaiseLevel(2))
-    return cluster
+    return FakeCluster()
 
 
 def event_names(result: JobHistory) -> list[str]:

@@ -4,7 +4,7 @@ import msgspec
 
 from jobrunner.ids import StageName
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import Failed, Forget, Start, Stop
+from jobrunner.protocol.worker import EdgeInput, Failed, Forget, Start, Stop
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Phase
 from jobrunner.worker.core.slots import QUEUE_US, SHORT_US, SMALL_JOB_QUEUE_MAX, SMALL_JOB_US, PrefetchPolicy
@@ -25,7 +25,7 @@ def busy(prefetched: int, *, slots: int = 1) -> tuple[Worker, list[Start]]:
 
 
 def reading(reduce: Start) -> Start:
-    return msgspec.structs.replace(reduce, reads=StageName("map"), version=1)
+    return msgspec.structs.replace(reduce, inputs=(EdgeInput(StageName("map"), version=1),))
 
 
 def phases(worker: Worker, items: list[Start]) -> list[Phase | None]:
