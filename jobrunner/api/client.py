@@ -230,8 +230,6 @@ class Client:
             events += found.events
         return ClusterEventLog(events, found.dropped)
 
-    chronicle = cluster_history  # Old name.
-
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
         """Stop scheduling new attempts on a worker, or resume with `on=False`.
 

@@ -1,14 +1,12 @@
 """JobHandle and JobResult: monitor a submitted job, read its output, or inspect its failure."""
 
 import contextlib
-import functools
 import logging
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
 
 from jobrunner.api.cluster_connection import ClusterConnection, wait_for
 from jobrunner.commit.opening import open_output
@@ -40,26 +38,10 @@ from jobrunner.terminal import escape_controls
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
 _RECORD_BYTES = 200  # Longer records are truncated in error messages.
-
-
-def old_keywords(**new_names: str) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
-    """Make a public function accept the old names of its renamed parameters, given as `old="new"`."""
-
-    def decorate(function: Callable[_P, _T]) -> Callable[_P, _T]:
-        @functools.wraps(function)
-        def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            renamed: dict[str, Any] = {new: kwargs.pop(old) for old, new in new_names.items() if old in kwargs}
-            return function(*args, **kwargs, **renamed)  # Both names: TypeError, as for any duplicate argument.
-
-        return call
-
-    return decorate
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +130,6 @@ class JobHandle:
                 show(status)
         return result_for_python(status, self._connection.options, is_resumable=not limit_note_of(status))
 
-    @old_keywords(tidy="cleanup")
     def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
         """Wait for the job to finish and return its final status, whether it committed, failed or was killed.
 
@@ -252,8 +233,6 @@ class JobHandle:
             page = self._connection.call(GetHistory(self.id, task, events[-1].number), JobHistory)
             events += page.events
         return JobHistory(events, page.dropped, page.now)
-
-    story = history  # Old name.
 
 
 def result_of(status: JobStatus) -> JobResult:

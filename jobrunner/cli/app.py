@@ -148,7 +148,6 @@ _COMMANDS = {
 }
 # The command parses Hadoop's options itself. With -h, an option such as -archives would count as several short ones.
 _FOREIGN_OPTIONS = {"ignore_unknown_options": True, "help_option_names": ["--help", "-help", "-info"]}
-OLD_COMMANDS = {"story": "history"}  # Old names still work, but --help omits them.
 
 
 def make_app(only: str = "") -> typer.Typer:
@@ -165,15 +164,15 @@ def make_app(only: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_options)
-    for name in (only,) if only else (*_COMMANDS, *OLD_COMMANDS):
-        module, _, attribute = _COMMANDS[OLD_COMMANDS.get(name, name)].partition(".")
+    for name in (only,) if only else _COMMANDS:
+        module, _, attribute = _COMMANDS[name].partition(".")
         command = getattr(import_module(f"jobrunner.cli.{module}"), attribute)
         if isinstance(command, typer.Typer):
-            app.add_typer(command, name=name, hidden=name in OLD_COMMANDS)
+            app.add_typer(command, name=name)
         else:
             parsing = _FOREIGN_OPTIONS if name == "streaming" else None
             kind = _ScriptCommand if name == "mrjob" else None
-            app.command(name, cls=kind, hidden=name in OLD_COMMANDS, context_settings=parsing)(command)
+            app.command(name, cls=kind, context_settings=parsing)(command)
     return app
 
 

@@ -343,7 +343,7 @@ def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
 def add(
     master_id: Annotated[
         int | None,
-        typer.Option("--id", "--slot", metavar="N", help="Id of the new master.  [default: the lowest unused]"),
+        typer.Option("--id", metavar="N", help="Id of the new master.  [default: the lowest unused]"),
     ] = None,
     replace: Annotated[int | None, typer.Option("--replace", metavar="N", help="Replace the lost master N.")] = None,
     directory: DirOpt = None,

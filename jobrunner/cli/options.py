@@ -41,7 +41,6 @@ ConnectTimeoutOpt = Annotated[
     float | None,
     typer.Option(
         "--connect-timeout",
-        "--reach-timeout",
         metavar="S",
         help="Exit 3 after S seconds without a response.  [default: 60]",
     ),

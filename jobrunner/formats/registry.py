@@ -201,10 +201,10 @@ def describe_format(format: Any) -> dict[str, Any]:
         options = msgspec.structs.asdict(format)
         if hasattr(format, "described_schema"):
             options["schema"] = format.described_schema()
-        for name in ("schema", "partition_by"):  # Older versions can read an output that does not use them.
+        for name in ("schema", "partition_by"):  # Most outputs use neither.
             if not options.get(name):
                 options.pop(name, None)
-        if format.__struct_config__.omit_defaults:  # Likewise, for the formats that used to have no options.
+        if format.__struct_config__.omit_defaults:
             defaults = msgspec.structs.asdict(type(format)())
             options = {name: value for name, value in options.items() if value != defaults[name]}
         return {"type": _NAMES[_path_of(format)], **options}

@@ -93,7 +93,7 @@ class KvStore:
     def _check_capacity(self, staged: Staged, limits: LockLimits) -> None:
         growth = sum(_size(item) - _size(self.items.get(key)) for key, item in staged.items())
         if growth > 0 and self.bytes + growth > limits.kv_bytes_max:
-            raise Refused(f"{self.bytes} bytes are kept: locks.kv_bytes_max is {limits.kv_bytes_max}")
+            raise Refused(f"{self.bytes} bytes are stored: locks.kv_bytes_max is {limits.kv_bytes_max}")
 
     def _commit(self, staged: Staged, limits: LockLimits) -> None:
         changed = {key: item for key, item in staged.items() if item is not None or key in self.items}

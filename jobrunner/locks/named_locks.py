@@ -66,9 +66,9 @@ class NamedLock:
         for request in self.holders.values():
             return request.owner
         for request in self.delays.values():
-            return f"{request.owner} (failed; closed for {request.delay_ms} ms after that)"
+            return f"{request.owner} (failed; lock delay of {request.delay_ms} ms)"
         for request in self.waiters.values():
-            return f"{request.owner} (in line)"
+            return f"{request.owner} (waiting)"
         return ""
 
 
@@ -96,7 +96,7 @@ class NamedLocks:
         if not operation.wait:
             return Busy(lock.owner())
         if len(lock.waiters) >= limits.waiters_max:
-            raise Refused(f"lock {operation.name}: {len(lock.waiters)} are in line: locks.waiters_max")
+            raise Refused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting: locks.waiters_max")
         lock.waiters[client, ticket] = request
         self.of_client.setdefault(client, {})[client, ticket] = operation.name
         return Queued(len(lock.waiters) - 1)

@@ -117,7 +117,7 @@ class SessionTable:
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
 
 
-class ClientSession(msgspec.Struct, rename={"responses": "answers"}):
+class ClientSession(msgspec.Struct):
     """A client session. Requests below `lowest` are refused. `responses` caches later responses by sequence number."""
 
     id: ClientId

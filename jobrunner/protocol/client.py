@@ -169,16 +169,7 @@ class Keeping(StrEnum):
     CHECKPOINT = "checkpoint"  # Also on shared storage, before a task is reported as finished.
 
 
-class SubmitJob(
-    Message,
-    frozen=True,
-    rename={
-        "failures_max": "faults_max",
-        "resources": "needs",
-        "speculative_max": "extras_max",
-        "lock_service": "guard",
-    },
-):
+class SubmitJob(Message, frozen=True):
     """Submit a job whose blobs are already stored. Idempotent."""
 
     job: JobId
@@ -302,7 +293,7 @@ class JobAhead(Value, frozen=True):
     slots: int
 
 
-class ExternalLockStatus(Value, frozen=True, rename={"lock_service": "guard"}):
+class ExternalLockStatus(Value, frozen=True):
     """Status of the external lock that excludes other tools from a job's output."""
 
     name: str  # In the form that the lock service's own tools accept.
@@ -328,7 +319,7 @@ class ExcludedWorker(Value, frozen=True):
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 
-class JobStatus(Message, frozen=True, omit_defaults=True, rename={"resources": "needs", "undelivered": "untold"}):
+class JobStatus(Message, frozen=True, omit_defaults=True):
     """The status of a job. `cleaned_up` is true once all its temporary files are deleted."""
 
     id: JobId
@@ -431,7 +422,7 @@ class JobsFound(Message, frozen=True):
     count: int
 
 
-class AttemptInfo(Value, frozen=True, rename={"position": "place"}):
+class AttemptInfo(Value, frozen=True):
     """A running, failed or winning attempt. `worker` serves its logs."""
 
     attempt: AttemptId
@@ -587,7 +578,7 @@ class HistoryEvent(Value, frozen=True, array_like=True):
         return not self.stage or (self.stage, self.partition) == (task.stage, task.partition)
 
 
-class GetHistory(Message, frozen=True, tag="GetStory"):
+class GetHistory(Message, frozen=True):
     job: JobId
     task: TaskId | None = None
     after: int = 0  # Only events with higher numbers.
@@ -595,7 +586,7 @@ class GetHistory(Message, frozen=True, tag="GetStory"):
     limit: Natural = 0
 
 
-class JobHistory(Message, frozen=True, tag="Story"):
+class JobHistory(Message, frozen=True):
     events: list[HistoryEvent]  # In order.
     dropped: int  # Number of evicted events.
     now: str  # The current activity or wait reason of the job or task.
@@ -612,14 +603,14 @@ class ClusterEvent(Value, frozen=True, array_like=True):
     cause: str = ""
 
 
-class GetClusterEvents(Message, frozen=True, tag="GetChronicle"):
+class GetClusterEvents(Message, frozen=True):
     """Request the cluster event log."""
 
     after: int = 0  # Only events with higher numbers.
     stale: bool = False
 
 
-class ClusterEventLog(Message, frozen=True, tag="Chronicle"):
+class ClusterEventLog(Message, frozen=True):
     events: list[ClusterEvent]  # In order.
     dropped: int = 0  # Number of evicted events.
     more: bool = False

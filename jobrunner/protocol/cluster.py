@@ -3,15 +3,13 @@
 All requests are idempotent.
 """
 
-from typing import Annotated
-
 import msgspec
 
 from jobrunner.clock import rfc3339
 from jobrunner.protocol.client import ClusterEventLog, ClusterInfo, ConsensusInfo
 from jobrunner.protocol.locks import LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import Message, Value
-from jobrunner.protocol.views import DEPRECATED, Time, View
+from jobrunner.protocol.views import Time, View
 
 
 class GetSlots(Message, frozen=True):
@@ -264,7 +262,6 @@ class LockView(View, frozen=True):
     waiting: int
     waiters: list[OwnerView]
     delayed_by: list[OwnerView]
-    closed_after: Annotated[list[OwnerView], DEPRECATED]
 
 
 class ForcedView(View, frozen=True):
@@ -295,7 +292,7 @@ def _lock_view(info: LockInfo, now_ms: int) -> LockView:
     holders, waiters, delays = (
         [_owner_view(owner, now_ms) for owner in owners] for owners in (info.holders, info.waiters, info.delays)
     )
-    return LockView(info.name, mode_of(info), info.job or None, holders, info.waiting, waiters, delays, delays)
+    return LockView(info.name, mode_of(info), info.job or None, holders, info.waiting, waiters, delays)
 
 
 def _owner_view(owner: LockOwner, now_ms: int) -> OwnerView:

@@ -164,7 +164,7 @@ class CloseClient(Message, frozen=True):
     client: ClientId
 
 
-class OperationRequest(Message, frozen=True, tag="Ask"):
+class OperationRequest(Message, frozen=True):
     """Apply an operation at most once. Sequence numbers below `lowest` are acknowledged and will not be reused.
 
     Raises SessionEnded if the session has ended. The operation will then never be applied in the future, but may
@@ -177,7 +177,7 @@ class OperationRequest(Message, frozen=True, tag="Ask"):
     operation: AnyOperation
 
 
-class OperationResponse(Message, frozen=True, tag="Answered"):
+class OperationResponse(Message, frozen=True):
     outcome: AnyOutcome
 
 

@@ -16,10 +16,7 @@ class Value(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=True, tag_field="type"):
-    """A request, response or push, tagged with its class name.
-
-    Wire names never change. A renamed class keeps its old one with `tag=`, and a renamed field with `rename=`.
-    """
+    """A request, response or push, tagged with its class name."""
 
 
 class TaskKind(StrEnum):

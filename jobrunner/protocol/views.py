@@ -38,7 +38,6 @@ from jobrunner.spec.reuse_counters import reused_counter
 from jobrunner.spec.stage_counters import stage_totals
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
-DEPRECATED = msgspec.Meta(extra_json_schema={"deprecated": True})  # Marks the old name of a field.
 
 
 class View(msgspec.Struct, frozen=True):
@@ -128,7 +127,6 @@ class ExternalLockView(View, frozen=True):
     service: str
     state: str
     since: Time
-    guard: Annotated[str, DEPRECATED]
 
 
 class JobView(View, frozen=True):
@@ -169,8 +167,6 @@ class JobView(View, frozen=True):
     lock: ExternalLockView | None
     excluded: tuple[ExcludedWorker, ...]
     version: int
-    not_promised: Annotated[tuple[str, ...], DEPRECATED]
-    needs: Annotated[ResourceRequestView, DEPRECATED]
 
 
 class JobsView(View, frozen=True):
@@ -220,15 +216,13 @@ def job_view(status: JobStatus) -> JobView:
         lock=_lock_view(status.lock),
         excluded=status.excluded,
         version=status.version,
-        not_promised=status.not_promised,
-        needs=resources,
     )
 
 
 def _lock_view(lock: ExternalLockStatus | None) -> ExternalLockView | None:
     if lock is None:
         return None
-    return ExternalLockView(lock.name, lock.lock_service, lock.state, rfc3339(lock.since_ms), guard=lock.lock_service)
+    return ExternalLockView(lock.name, lock.lock_service, lock.state, rfc3339(lock.since_ms))
 
 
 def _time(unix_ms: int | None) -> str | None:

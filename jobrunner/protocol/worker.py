@@ -38,7 +38,7 @@ class RegisterWorker(Message, frozen=True):
     capacity: Capacity = Capacity()
 
 
-class Registered(Message, frozen=True, rename={"heartbeat_ms": "beat_ms"}):
+class Registered(Message, frozen=True):
     session: SessionId
     epoch: Epoch
     ttl_ms: int
@@ -64,7 +64,7 @@ class WorkerHeartbeat(Message, frozen=True):
     load: WorkerLoad | None = None  # Only in some heartbeats.
 
 
-class WorkerHeartbeatAck(Message, frozen=True, rename={"heartbeat_ms": "beat_ms"}):
+class WorkerHeartbeatAck(Message, frozen=True):
     epoch: Epoch
     heartbeat_ms: int = 0  # Interval until the next heartbeat. 0: unchanged.
 
@@ -126,7 +126,7 @@ class Denial(Value, frozen=True, array_like=True):
     reason: str
 
 
-class Failed(Value, tag=True, frozen=True, omit_defaults=True, rename={"position": "place"}):
+class Failed(Value, tag=True, frozen=True, omit_defaults=True):
     """An attempt has ended without a result. With `denials`, the failure counts against the worker, not the task."""
 
     attempt: AttemptId
@@ -355,7 +355,7 @@ class Forget(Value, tag=True, frozen=True, omit_defaults=True):
 Instruction = Start | Stop | Forget
 
 
-class Instruct(Message, frozen=True, rename={"wants_heartbeat": "ask", "responses": "answers"}):
+class Instruct(Message, frozen=True):
     """Instructions for a worker.
 
     The worker rejects instructions from a lower epoch or for another session, and those whose sequence number or token

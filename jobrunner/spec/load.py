@@ -23,7 +23,6 @@ from jobrunner.spec.setting_keys import (
     keys,
     nearest,
     sections,
-    with_current_names,
 )
 from jobrunner.spec.settings import Settings
 
@@ -97,7 +96,7 @@ def _from_flags(sets: Sequence[str], origins: dict[str, str]) -> _Layer:
             raise SpecError(f"--set: found {text!r}, allowed: section.key=value, e.g. input.split_bytes=1000000")
         layer.setdefault(section, {})[name] = value.strip()
         _record_origin(origins, section, name, f"--set {path.strip()}")
-    return with_current_names(layer, "--set")
+    return layer
 
 
 def _from_environment(environ: Mapping[str, str], origins: dict[str, str]) -> _Layer:
@@ -111,7 +110,7 @@ def _from_environment(environ: Mapping[str, str], origins: dict[str, str]) -> _L
             name = name.replace("__", ".")  # As in --set queues.etl.share=0.5
         layer.setdefault(section, {})[name] = value
         _record_origin(origins, section, name, f"environment {variable}")
-    return with_current_names(layer, "environment")
+    return layer
 
 
 def _from_file(file: Path | None, origins: dict[str, str]) -> _Layer:
@@ -127,13 +126,12 @@ def _from_file(file: Path | None, origins: dict[str, str]) -> _Layer:
         origins.setdefault(section, str(file))
         for name in members if isinstance(members, dict) else ():
             _record_origin(origins, section, name, str(file))
-    return with_current_names(layer, str(file))
+    return layer
 
 
 def _record_origin(origins: dict[str, str], section: str, name: str, origin: str) -> None:
-    (current,) = with_current_names({section: {name: None}}, origin)[section]
     origins.setdefault(section, origin)
-    origins.setdefault(f"{section}.{current}", origin)
+    origins.setdefault(f"{section}.{name}", origin)
 
 
 def _validate(layers: list[_Layer], origins: dict[str, str]) -> Settings:

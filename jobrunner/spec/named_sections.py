@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.setting_keys import check_name, merge_tables, shown_value, stored_name
+from jobrunner.spec.setting_keys import check_name, merge_tables, shown_value
 from jobrunner.spec.settings import NotificationEvent, QueueSection, SinkSection
 
 CONF_EXAMPLE = """\
@@ -134,7 +134,7 @@ def sinks_toml(sinks: Mapping[str, SinkSection]) -> str:
     """Format the sinks as TOML tables."""
     tables = []
     for name, sink in sinks.items():
-        rows = [f"{stored_name('notify', key)} = {json.dumps(value)}".replace("\x7f", "\\u007f")
+        rows = [f"{key} = {json.dumps(value)}".replace("\x7f", "\\u007f")
                 for key, value in msgspec.to_builtins(sink).items()]  # fmt: skip
         tables.append("\n".join([f"\n[notify.{name}]", *rows, ""]))
     return "".join(tables)

@@ -16,17 +16,6 @@ if TYPE_CHECKING:
     from pydantic import ValidationError
 
 NAMED_TABLES = ("queues", "notify")  # Their keys have three parts. See named_sections.py.
-# The old name of each renamed key, by section. Old names are accepted wherever settings are read.
-OLD_NAMES = {
-    "raft": {"snapshot_chunk_bytes": "snapshot_piece_bytes"},
-    "session": {"heartbeat_ms": "beat_ms", "heartbeats_per_s_max": "beats_per_s_max"},
-    "attempt": {"failures_max": "faults_max"},
-    "output": {"external_lock": "guard", "publish_attempts_max": "publish_tries_max"},
-    "locks": {"unacknowledged_max": "unanswered_max"},
-    "ray": {"drain_margin_ms": "leave_ms"},
-    "limits": {"chunk_bytes": "piece_bytes", "connect_timeout_ms": "reach_timeout_ms"},
-    "notify": {"ui_url": "page"},
-}
 
 
 class Key(msgspec.Struct, frozen=True):
@@ -94,30 +83,6 @@ def sections() -> dict[str, tuple[Key, ...]]:
 def keys() -> dict[str, Key]:
     """Return every key by its path, `section.name`."""
     return {key.path: key for section in sections().values() for key in section}
-
-
-def stored_name(section: str, name: str) -> str:
-    """Return the name under which a key is written to files: its old one, so that older versions can read them."""
-    return OLD_NAMES.get(section, {}).get(name, name)
-
-
-def with_current_names(layer: Mapping[str, Any], source: str) -> dict[str, Any]:
-    """Return the settings from one `source` with old key names replaced. Raises SpecError if it has both names."""
-    return {section: _renamed(table, section, OLD_NAMES.get(section, {}), source) for section, table in layer.items()}
-
-
-def _renamed(table: Any, path: str, old_names: Mapping[str, str], source: str) -> Any:
-    if not isinstance(table, Mapping):
-        return table
-    current = {old: new for new, old in old_names.items()}
-    result = {}
-    for key, value in table.items():
-        name, dot, last = key.rpartition(".")  # Flags give the keys of a named table as NAME.key.
-        new = key if isinstance(value, Mapping) else name + dot + current.get(last, last)
-        if new != key and new in table:
-            raise SpecError(f"{path}.{new} ({source}): found both it and its old name {last}, allowed: one of them")
-        result[new] = _renamed(value, f"{path}.{key}", old_names, source)
-    return result
 
 
 def _key(section: str, name: str, hint: Any, default: int | str) -> Key:

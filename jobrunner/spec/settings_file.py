@@ -23,7 +23,7 @@ from jobrunner.spec.named_sections import (
     queues_toml,
     sinks_toml,
 )
-from jobrunner.spec.setting_keys import Key, keys, sections, stored_name, with_current_names
+from jobrunner.spec.setting_keys import Key, keys, sections
 from jobrunner.spec.settings import Settings
 
 CONF_INTROS = {
@@ -42,9 +42,7 @@ def dump_toml(settings: Settings) -> str:
     intro = "Resolved settings of this cluster; its daemons read them at start."
 
     def line(key: Key) -> str:
-        name = stored_name(key.section, key.name)
-        note = "" if name == key.name else f"# {key.name}, under its old name so that older versions can read it\n"
-        return note + _line(name, getattr(getattr(settings, key.section), key.name))
+        return _line(key.name, getattr(getattr(settings, key.section), key.name))
 
     text = _render(intro, line)
     return text + queues_toml(settings.queues) + sinks_toml(settings.notify)
@@ -70,7 +68,7 @@ def read_settings(path: Path) -> Settings:
 def parse_settings(text: str, source: str) -> Settings:
     """Parse settings from a TOML string. `source` names it in errors. Raises SpecError."""
     try:
-        settings = msgspec.convert(with_current_names(tomllib.loads(text), source), Settings)
+        settings = msgspec.convert(tomllib.loads(text), Settings)
     except tomllib.TOMLDecodeError as error:
         raise SpecError(f"{source}: not TOML: {error}") from error
     except msgspec.ValidationError as error:

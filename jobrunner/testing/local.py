@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Self
 
 from jobrunner.api.client import Client
-from jobrunner.api.handle import old_keywords
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
 from jobrunner.errors import Unavailable
@@ -133,7 +132,6 @@ class LocalCluster:
         """Kill a worker and its running tasks with SIGKILL. Return its pid."""
         return self._send(self.workers[number], signal.SIGKILL)
 
-    @old_keywords(slot="master_id")
     def kill_master(self, master_id: int) -> int:
         """Kill a master with SIGKILL. Return its pid."""
         return self._send(self.cluster.master(master_id), signal.SIGKILL)

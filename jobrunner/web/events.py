@@ -26,7 +26,6 @@ from jobrunner.web.source import Source
 logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 64
-OLD_KINDS = {"history": "story"}  # A renamed event is also sent under its old name.
 _INTERVAL_S = 0.25
 _LAST = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # An event id; see EventBatch.id.
 _SEND_S = 30.0  # A client that reads nothing for this long is disconnected.
@@ -78,8 +77,6 @@ class EventStreams:
                     for number, event in enumerate(batch.events, 1):
                         # Only the last event has the id, so a client that misses it gets the whole batch again.
                         id = batch.id if number == len(batch.events) else None
-                        if event.kind in OLD_KINDS:
-                            await stream.send(event.data, event=OLD_KINDS[event.kind])
                         await stream.send(event.data, event=event.kind, id=id)
                     await asyncio.sleep(_INTERVAL_S - asyncio.get_running_loop().time() % _INTERVAL_S)
                     batch = await self._after(source, job, batch)

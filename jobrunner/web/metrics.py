@@ -21,12 +21,6 @@ from jobrunner.master.state.commands import LEVEL
 
 METRICS = "/metrics"
 _PREFIX = "jobrunner_"
-# A renamed metric is also exported under its old name.
-OLD_NAMES = {
-    "master_is_leader": "master_leads",
-    "notifications_pending": "notices_pending",
-    "notifications_failed": "notices_failed",
-}
 Values = Mapping[Any, float]  # Values keyed by a tuple of label values.
 
 
@@ -76,17 +70,8 @@ class _Collected(Collector):
         self._metrics = metrics
 
     def collect(self) -> Iterator[Metric]:
-        for metric in self._metrics:
-            yield metric
-            if old := OLD_NAMES.get(metric.name.removeprefix(_PREFIX)):
-                yield _alias(metric, _PREFIX + old)
+        yield from self._metrics
         yield from _process().collect()
-
-
-def _alias(metric: Metric, name: str) -> Metric:
-    alias = Metric(name, f"Old name of {metric.name}.", metric.type)
-    alias.samples = [one._replace(name=name + one.name.removeprefix(metric.name)) for one in metric.samples]
-    return alias
 
 
 @cache

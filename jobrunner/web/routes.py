@@ -56,7 +56,6 @@ class Route(msgspec.Struct, frozen=True):
     role: WebRole = WebRole.VIEW
     created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.
     waits: bool = False  # Mostly waits on other processes, so it is exempt from the concurrency limit.
-    old_paths: tuple[str, ...] = ()  # Still served, but not documented.
 
     @property
     def path_names(self) -> list[str]:
@@ -70,9 +69,8 @@ class Table:
         self.routes = routes
         self._patterns: dict[re.Pattern[str], dict[str, Route]] = {}
         for route in routes:
-            for path in (route.path, *route.old_paths):
-                pattern = re.compile(re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", path))
-                self._patterns.setdefault(pattern, {})[route.method] = route
+            pattern = re.compile(re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", route.path))
+            self._patterns.setdefault(pattern, {})[route.method] = route
 
     def find(self, path: str) -> tuple[Mapping[str, Route], dict[str, str]]:
         """Return the matching routes by method and the path parameters. Both are empty for an unknown path."""

@@ -1,6 +1,6 @@
 """A member's data directory: its identity and its log, plus offline access for disaster recovery.
 
-    DIR/member.json    {"cluster_id", "member", "slot", "rules"}: written once by `init_store`, after the log
+    DIR/member.json    {"cluster_id", "member", "master_id", "rules"}: written once by `init_store`, after the log
     DIR/00000001.log   segments, numbered consecutively; format in segment.py
     DIR/lock           held while a process has the directory open
     DIR/founding.json  on a founding member: the new directories seen at bootstrap (master/group/bootstrap.py)
@@ -72,9 +72,7 @@ LOCK_FILE = "lock"
 SUFFIX = ".log"
 
 
-class Identity(
-    msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, rename={"master_id": "slot"}
-):
+class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The content of member.json. Versions that do not know `rules` can open only a directory with the default ones."""
 
     cluster_id: str

@@ -332,7 +332,7 @@ def fail_with_unknown_outcome(state: MasterState, job: JobRecord, problem: str) 
 
 def _end_clean_up(state: MasterState, job: JobRecord) -> None:
     for running in job.commit_stages[_CLEANUP].attempts():
-        state.drop_attempt(running, EndCause.OPERATOR, "clean-up was given up")
+        state.drop_attempt(running, EndCause.OPERATOR, "cleanup was abandoned")
     state.move_job(job, JobEvent.CLEANED_UP)
 
 

@@ -25,7 +25,7 @@ def mark_locks_in_doubt(state: MasterState) -> None:
     """Mark all held locks as in doubt after a leader change, since the old leader may have failed long ago."""
     for id, lock in list(state.external_locks.locks.items()):
         if lock.state == ExternalLockState.HELD:
-            _change(state, id, lock, ExternalLockState.IN_DOUBT, "for which a new leader asks")
+            _change(state, id, lock, ExternalLockState.IN_DOUBT, "which the new leader is confirming")
 
 
 def record_external_lock(state: MasterState, command: RecordExternalLock) -> None:
@@ -46,7 +46,7 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
         _change(state, response.job, wanted, response.state, response.detail)
         job = state.active.get(response.job)
         if response.is_final and job is not None and job.phase == JobPhase.QUEUED:
-            state.fail_job(job, JobError("guard", f"output.guard, {response.detail}"))
+            state.fail_job(job, JobError("external_lock", f"output.external_lock, {response.detail}"))
 
 
 def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLockState, detail: str) -> None:

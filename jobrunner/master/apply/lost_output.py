@@ -49,7 +49,7 @@ def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapD
         _fail_not_deterministic(state, job, stage, output.attempt)
         return False
     for dependent in dependents:
-        _restart_all(state, job, dependent, f"a {stage.spec.kind} that ran again made other output")
+        _restart_all(state, job, dependent, f"a {stage.spec.kind} produced different output when rerun")
     return True
 
 
@@ -57,7 +57,7 @@ def _restart_reduce_of(state: MasterState, job: JobRecord, merges: Stage, merge:
     reduces = job.reduces_of(merges.spec.name)
     assert reduces is not None
     for running in reduces.attempts_of(reduces.split_of(merge)[0]):
-        state.drop_attempt(running, EndCause.LOST_INPUT, "a merge that ran again made other output")
+        state.drop_attempt(running, EndCause.LOST_INPUT, "a merge produced different output when rerun")
 
 
 def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId) -> None:
@@ -99,7 +99,9 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     for job in state.active.values():
         if job.phase == JobPhase.RUNNING:
             for stage, count in _rerun_outputs_at(state, job, session.id):
-                cause = f"{reason}; {count} of the outputs of {stage.spec.name} that lay there are needed again"
+                cause = (
+                    f"{reason}; {count} of the outputs of {stage.spec.name} were stored there and must be recomputed"
+                )
                 job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
         access.forget_worker(state, job, session)
         evacuate_unreachable(state, job)
@@ -199,7 +201,7 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
             if stage is not None and not stage.spec.final:
                 state.drop_attempt(running, EndCause.PREEMPTED, reason)
         for stage, count in _rerun_outputs_at(state, job, id):
-            cause = f"{reason}; {count} outputs of {stage.spec.name} are made again on other workers"
+            cause = f"{reason}; {count} outputs of {stage.spec.name} are recomputed on other workers"
             job.add_event(state.at_ms, "worker unreachable", cause=cause, worker=worker)
 
 

@@ -201,7 +201,7 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
     sessions = [state.sessions.live[id] for id in command.sessions if id in state.sessions.live]
     for session in sessions:
         if state.sessions.is_draining(session) != command.on:
-            what = "draining" if command.on else "working again"
+            what = "draining" if command.on else "resumed"
             state.event_log.add(state.at_ms, state.describe_worker(session.id), what, command.reason)
         state.sessions.drain(session, on=command.on, reason=command.reason)
     state.assigned.mark_changed(session.id for session in sessions)
@@ -471,7 +471,7 @@ def _record_notification(state: MasterState, command: RecordNotification) -> Res
     if state.outbox.record(command.job, command.sink, command.event, command.problem) and job is not None:
         if job.cleaned_up:  # Snapshots cache the encoding of cleaned-up records, so modify a copy.
             job = state.jobs[command.job] = copy(job)
-        job.add_event(state.at_ms, "notice given up", cause=f"{command.sink}: {command.problem}")
+        job.add_event(state.at_ms, "notification dropped", cause=f"{command.sink}: {command.problem}")
         job.version += 1
     return None
 

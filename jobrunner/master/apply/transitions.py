@@ -70,8 +70,8 @@ def _describe_mismatch(schema: str, file: OutputFile) -> str:
         conflict = describe_conflict(json.loads(schema), json.loads(file.schema))
         return f"output {file.output}: {conflict} in different tasks; a column must have one type"
     return (
-        f"{file.file} has keys and values of types {file.schema}, other parts {schema}: a table has one type a "
-        "column; give values of one type, or use output_format = jsonl"
+        f"{file.file} has keys and values of types {file.schema}, other parts {schema}: a column has one type; "
+        "emit values of one type, or use output_format = jsonl"
     )
 
 
@@ -105,8 +105,8 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
         for partition, attempt in narrow.items():
             stage.revoke(partition, attempt, state.locks.next_token())  # A late duplicate report must not win.
             stage.move(partition, TaskEvent.OUTPUT_LOST)
-        cause = f"{len(narrow)} of {stage.spec.tasks} parts had another schema than {schema}"
-        job.add_event(state.at_ms, "written again", cause=cause)
+        cause = f"{len(narrow)} of {stage.spec.tasks} parts had a schema other than {schema}"
+        job.add_event(state.at_ms, "rewritten", cause=cause)
         reopened.append((stage, list(narrow)))
     job.version += 1
     return reopened

@@ -16,11 +16,9 @@ from jobrunner.locks.service import LockService
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.views.jobs import reword
 from jobrunner.protocol.locks import (
     AnyOutcome,
     AwaitGrant,
-    Busy,
     ClientOpened,
     CloseClient,
     ForceRelease,
@@ -288,8 +286,8 @@ def _operation(message: OperationRequest) -> RunOperation:
 def _to_response(outcome: AnyOutcome) -> OperationResponse:
     """Convert an operation's outcome to a response. Raises Refused."""
     if isinstance(outcome, OperationRefused):
-        raise Refused(reword(outcome.reason))
-    return OperationResponse(Busy(reword(outcome.owner)) if isinstance(outcome, Busy) else outcome)
+        raise Refused(outcome.reason)
+    return OperationResponse(outcome)
 
 
 def _wake(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:

@@ -50,7 +50,7 @@ class LeaveSession(EndSession, frozen=True):
     """End the session of a worker that announced its shutdown. The loss is not charged to any task."""
 
 
-class PutChunk(Command, frozen=True, tag="PutPiece"):
+class PutChunk(Command, frozen=True):
     hash: Hash
     offset: int
     total: int
@@ -236,7 +236,7 @@ class SetSinks(Command, frozen=True):
     wanted: dict[str, tuple[NotificationEvent, ...]]
 
 
-class RecordNotification(Command, frozen=True, tag="RecordNotice"):
+class RecordNotification(Command, frozen=True):
     """Record that a notification was delivered to a sink, or that delivery failed with `problem`."""
 
     job: JobId
@@ -245,7 +245,7 @@ class RecordNotification(Command, frozen=True, tag="RecordNotice"):
     problem: str = ""
 
 
-class RecordExternalLock(Command, frozen=True, tag="RecordGuard"):
+class RecordExternalLock(Command, frozen=True):
     """Record an external lock service's responses about job locks, and the session that holds those locks."""
 
     lock_service: str

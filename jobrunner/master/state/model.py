@@ -430,7 +430,7 @@ class MasterState:
             stage.move(running.attempt.partition, TaskEvent.ENDED)
         job.version += 1
         for successor in successors:
-            reason = f"it was to begin after {running.attempt}, which has no result"
+            reason = f"it was chained after {running.attempt}, which has no result"
             self.drop_attempt(successor, EndCause.PREEMPTED, reason)
 
     def drop_attempt(

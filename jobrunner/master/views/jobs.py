@@ -45,47 +45,6 @@ from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, Worker
 from jobrunner.protocol.views import Changes, JobChange, StageChange
 from jobrunner.protocol.worker import CHAINED_MAX, BlockOwner, MapOutputs, Winner, Winners
 
-# --- stored messages -------------------------------------------------------------------------------------------------
-# Messages that `apply` writes are part of the replicated state. Masters compare its hash, so the wording in a released
-# log level cannot change. These phrases are replaced on the way to the client instead.
-
-REWORDED = {
-    "working again": "resumed",
-    "written again": "rewritten",
-    "notice given up": "notification dropped",
-    "clean-up was given up": "cleanup was abandoned",
-    "it was to begin after": "it was chained after",
-    "that ran again made other output": "produced different output when rerun",
-    "run again, it made other output than the one that finished partitions were made of": (
-        "when rerun, its output differed from what finished partitions had read"
-    ),
-    "that lay there are needed again": "were stored there and must be recomputed",
-    "are made again on other workers": "are recomputed on other workers",
-    "times: look at the disks": "times: check the disks",
-    "parts had another schema than": "parts had a schema other than",
-    "a table has one type a column; give values of one type": "a column has one type; emit values of one type",
-    "for which a new leader asks": "which the new leader is confirming",
-    "output.guard, ": "output.external_lock, ",
-    "(in line)": "(waiting)",
-    "are in line: locks.waiters_max": "clients are waiting: locks.waiters_max",
-    "(failed; closed for": "(failed; lock delay of",
-    " ms after that)": " ms)",
-    "bytes are kept: locks.kv_bytes_max": "bytes are stored: locks.kv_bytes_max",
-}
-_STORED_PHRASE = re.compile("|".join(map(re.escape, REWORDED)))
-_Struct = TypeVar("_Struct", bound=msgspec.Struct)
-
-
-def reword(text: str) -> str:
-    """Return a stored message in its current wording."""
-    return _STORED_PHRASE.sub(lambda match: REWORDED[match[0]], text)
-
-
-def reword_fields(value: _Struct, *names: str) -> _Struct:
-    """Return a copy of `value` with the named fields in their current wording."""
-    return msgspec.structs.replace(value, **{name: reword(getattr(value, name)) for name in names})
-
-
 # --- remaining time --------------------------------------------------------------------------------------------------
 # The estimate is a range, based on the durations of finished tasks. It is withheld until every remaining stage has
 # enough finished tasks, and while the job has no slot, because a wrong estimate is worse than none.
@@ -165,15 +124,13 @@ def job_status(
     if error is not None and job.cleanup_error:
         message = f"{error.message} (and cleanup was abandoned: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
-    if error is not None and not error.traceback:  # An exception from user code is shown verbatim.
-        error = reword_fields(error, "message")
     cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
     labels = {} if in_list else job.submit.labels
     return JobStatus(
         job.submit.job,
         job.submit.name,
         job.state,
-        reword(reason.text) if reason else None,
+        reason.text if reason else None,
         job.submit.output,
         job.submit.submitted_ms,
         job.finished_ms,
@@ -301,15 +258,15 @@ def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAG
     job, task = state.job(request.job), request.task
     now = _job_activity(state, job) if task is None else _task_activity(state, job, task)
     events = (event for event in job.history.events() if event.number > request.after)
-    wanted = (reword_fields(event, "what", "cause") for event in events if task is None or event.concerns(task))
+    wanted = (event for event in events if task is None or event.concerns(task))
     page, more = _page(wanted, bytes_max, request.limit)
-    return JobHistory(page, job.history.dropped, reword(now), more)
+    return JobHistory(page, job.history.dropped, now, more)
 
 
 def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
     """Return a page of the cluster event log."""
     log = state.event_log
-    events = (reword_fields(event, "what") for event in log.events if event.number > request.after)
+    events = (event for event in log.events if event.number > request.after)
     page, more = _page(events, bytes_max)
     return ClusterEventLog(page, log.count - len(log.events), more)
 

@@ -17,7 +17,6 @@ from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
-from jobrunner.master.views.jobs import reword_fields
 from jobrunner.protocol.client import (
     COLUMN_ROWS_MAX,
     AttemptInfo,
@@ -75,7 +74,7 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
         size += len(big_integers.encode(infos)) if infos else 0
         if scanned == SCANNED_MAX or len(page) >= limit or (page and size > bytes_max):
             return AttemptList(page, cursor, dropped)
-        page += (info if info.traceback else reword_fields(info, "message") for info in infos)
+        page += infos
         cursor = behind
     return AttemptList(page, "", dropped)
 

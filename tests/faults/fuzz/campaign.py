@@ -13,6 +13,7 @@ An extreme message is either generated from its type, or is a valid message with
 import asyncio
 import contextlib
 import re
+import traceback
 from collections import defaultdict
 from random import Random
 from types import SimpleNamespace

@@ -59,8 +59,7 @@ def test_event_stream_resumes_on_another_master(cluster: WebCluster) -> None:
         until(stream, job, "killed")
     with events(cluster, 2, last, f"?job={job}") as stream:  # This master has not been tracking changes.
         assert next(stream)[0] == "reset"
-        old, new = next(stream), next(stream)
-        assert (old[0], new[0]) == ("story", "history") and old[1] == new[1]
+        assert next(stream)[0] == "history"
 
 
 def test_last_surviving_master_still_lists_jobs(cluster: WebCluster) -> None:

@@ -362,7 +362,7 @@ class ControlHistory:
             if self._winners.get(item.attempt.task) == item.token:
                 self._world.mark("late seal by a lost attempt")
         for id, job in state.active.items():
-            if any("it was to begin after" in one.message for one in job.unsuccessful):
+            if any("it was chained after" in one.message for one in job.unsuccessful):
                 self._world.mark("chained attempt revoked")
             for name, table in job.stages.items():
                 for partition in range(0 if table.spec.final else len(table.state)):

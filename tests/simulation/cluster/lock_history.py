@@ -15,7 +15,6 @@ from jobrunner.locks.lease import LeaseState
 from jobrunner.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.views.jobs import reword
 from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, Keys, KeyValue
 from tests.simulation.consensus.history import Broken
 
@@ -145,7 +144,7 @@ class LockHistory:
 
     def answered(self, client: ClientId, sequence: int, outcome: AnyOutcome) -> None:
         known = self._outcomes.get((client, sequence))
-        if known is None or reword(known) != repr(outcome):
+        if known is None or known != repr(outcome):
             raise Broken(f"client {client} received {outcome} for request {sequence}, but the log has {known}")
 
     def read(self, who: str, floor: int, answer: Keys) -> None:

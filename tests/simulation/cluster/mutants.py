@@ -154,7 +154,7 @@ def orphaned_chained_attempt_stays(patch: Patch) -> None:
     right = MasterState.drop_attempt
 
     def drop_attempt(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, **more: int) -> None:
-        if not reason.startswith("it was to begin after"):
+        if not reason.startswith("it was chained after"):
             right(state, running, cause, reason, **more)
 
     patch.setattr(MasterState, "drop_attempt", drop_attempt)

@@ -37,7 +37,6 @@ def test_status_json_matches_contract() -> None:
         "waiting_behind": None,
         "output": "/data/out",
         "warnings": [],
-        "not_promised": [],
         "submitted_at": "2023-11-14T22:13:20.000Z",
         "finished_at": "2023-11-14T22:13:22.500Z",
         "stages": [
@@ -79,7 +78,6 @@ def test_status_json_matches_contract() -> None:
         "priority": "normal",
         "slots_max": None,
         "resources": {"cpus": None, "memory_bytes": None, "gpus": 0},
-        "needs": {"cpus": None, "memory_bytes": None, "gpus": 0},
         "sources": [],
         "written": {"files": 0, "records": 0, "bytes": 0},
         "ahead": [],

@@ -1,6 +1,5 @@
 """The consensus settings: validation, the durable record, and what the commands say. No daemon is started."""
 
-import json
 import shutil
 from importlib.util import find_spec
 from pathlib import Path
@@ -79,12 +78,6 @@ def test_init_states_the_failures_that_quorums_survive(
 ) -> None:
     lines = command("cluster", "init", tmp_path, *FIVE, *sets(settings)).splitlines()
     assert all(text in line for text, line in zip(said, lines[:4], strict=True)), lines
-
-
-def test_raft_leaves_no_record_that_older_versions_would_reject(tmp_path: Path) -> None:
-    five_masters(tmp_path, {"cluster.consensus": "raft"})
-    assert list(json.loads((tmp_path / "master-0/member.json").read_text())) == ["cluster_id", "member", "slot"]
-    assert not {"consensus", "commit_quorum"} & set(json.loads((tmp_path / "cluster.json").read_text()))
 
 
 @pytest.mark.parametrize(

@@ -214,7 +214,10 @@ def test_permanent_lock_error_fails_job_only_before_start(guarded: FakeCluster) 
         )
     )
     error = guarded.state.jobs[OTHER].error
-    assert error is not None and (error.kind, error.message) == ("guard", "output.guard, wrong password")
+    assert error is not None and (error.kind, error.message) == (
+        "external_lock",
+        "output.external_lock, wrong password",
+    )
 
 
 def test_snapshot_preserves_locks_and_sessions(guarded: FakeCluster) -> None:

@@ -208,7 +208,6 @@ def test_change_pages_are_bounded_and_hold_each_change_once(sizes: list[int], by
 
 
 def test_cursor_within_revision_reports_compaction(bench: LockHarness) -> None:
-    """An older master without such cursors treats one as a compacted revision."""
     a = bench.client()
     transact(bench, a, Put("x", b""), Put("y", b""))
     page, start = changes(bench, 1, bytes_max=1)

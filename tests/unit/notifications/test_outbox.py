@@ -70,7 +70,7 @@ def test_exhausted_retries_appear_in_event_history_and_snapshots() -> None:
     assert cluster.state.outbox.pending == {}
     assert cluster.state.outbox.given_up == {"oncall": 1}
     last = cluster.state.jobs[JOB].history.events()[-1]
-    assert (last.what, last.cause) == ("notice given up", "oncall: HTTP status 503")
+    assert (last.what, last.cause) == ("notification dropped", "oncall: HTTP status 503")
     assert encoder.encode(cluster.state) == encode_state(cluster.state)
 
 

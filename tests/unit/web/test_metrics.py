@@ -89,7 +89,7 @@ def test_followers_report_only_their_own_metrics() -> None:
     assert {re.split("[{]", name)[0] for name in found} == {
         "build_info", "master_is_leader", "raft_applied_index", "raft_log_bytes", "raft_peer_connected",
         "raft_elections_total", "raft_sync_duration_seconds_bucket", "raft_sync_duration_seconds_count",
-        "raft_sync_duration_seconds_sum", "event_streams", "master_leads",
+        "raft_sync_duration_seconds_sum", "event_streams",
     }  # fmt: skip
 
 

@@ -388,7 +388,7 @@ def test_tiny_jobs_with_same_code_share_slot(
 def test_setup_of_many_jobs_starts_few_processes(
     tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An older leader assigns the setup tasks of a whole queue. Not every job may hold processes and pipes."""
+    """A leader may assign the setup tasks of a whole queue. Not every job may hold processes and pipes."""
     monkeypatch.setattr(pool, "_IMPORT_ALONE_S", 3600)
 
     async def main() -> None:
