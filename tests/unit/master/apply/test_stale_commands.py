@@ -104,7 +104,7 @@ def test_entries_applied_during_barrier_are_visible() -> None:
 
 
 def test_single_unreachable_report_does_not_rerun_maps() -> None:
-    """A brief network fault must not rerun all of a worker's maps, so it takes two reports."""
+    """A brief network fault must not rerun all of a worker's maps. test_access.py covers lasting ones."""
     masters = LockCluster()
     sessions = start_job(masters, maps=4, reduces=2)
     finish_maps(masters)
@@ -112,12 +112,9 @@ def test_single_unreachable_report_does_not_rerun_maps() -> None:
     lost = [AttemptId(JOB, MAP, p, table.done_attempt[p]) for p in table.outputs_at(sessions[0])]
     assert len(lost) > 1
     front = MasterStub(masters)
-    for maps_left in (4, 4 - len(lost)):
-        reader = masters.running("reduce")[0][1].attempt
-        run(front.send(ReportLostOutput(sessions[1], reader, lost, LossKind.UNREACHABLE)))
-        assert table.done == maps_left
-        masters.tick()
-        masters.tick()
+    reader = masters.running("reduce")[0][1].attempt
+    run(front.send(ReportLostOutput(sessions[1], reader, lost, LossKind.UNREACHABLE)))
+    assert table.done == 4
 
 
 @pytest.mark.parametrize(

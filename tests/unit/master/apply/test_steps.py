@@ -26,7 +26,7 @@ def test_step_starts_when_previous_step_is_done(chain: Chain) -> None:
     for stage, verdict in (("1-map", "accepted"), ("1-reduce", "accepted"), ("2-map", "accepted"), ("2-reduce", "won")):
         chain.tick()
         chain.tick()
-        shares = [(start.inputs[0].stage, start.inputs[0].share) for _, start in chain.running(stage)]
+        shares = [(edge.stage, edge.share) for _, start in chain.running(stage) for edge in start.inputs]
         if stage == "2-map":
             assert sorted(shares, key=str) == [("1-reduce", Share(0, 0, 1)), ("1-reduce", Share(0, 1, 2))]
         assert set(chain.end(stage)) == {Verdict(verdict)}

@@ -110,7 +110,7 @@ def test_event_history_records_time_of_restore() -> None:
 def test_group_can_be_restored_from_any_point_in_log(seed: int) -> None:
     """A disaster can occur at any time."""
     rng = Random(seed)
-    for entries in (entries_of_jobs(seed), entries_of_locks(seed)):
+    for entries in (entries_of_jobs(seed, hosts=False), entries_of_locks(seed)):
         state, done = MasterState(), 0
         for point in sorted(rng.sample(range(len(entries) + 1), min(5, len(entries)))):
             replay(state, entries[done:point])

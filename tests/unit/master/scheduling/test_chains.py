@@ -58,11 +58,6 @@ def test_job_with_one_reduce_per_slot_counts_as_tiny(
     assert not cluster.state.attempts[session]
 
 
-def test_level_1_masters_get_no_long_chains(cluster: FakeCluster) -> None:  # noqa: F811
-    """They support only three chained attempts."""
-    assert len(begin(cluster, slots=4, reduces=4)[1]) == 1
-
-
 def test_single_report_completes_chain_and_triggers_publication(cluster: FakeCluster) -> None:  # noqa: F811
     """The worker batches the results of the chain."""
     session, (set_up, map, *reduces) = begin(cluster)

@@ -101,8 +101,8 @@ def test_partition_far_above_median_is_split(cluster: Splitting) -> None:
     """It would otherwise finish last. The other reduces do not wait for its merges."""
     cluster.end("map")
     assert list(cluster.job.stages) == ["map", "reduce-parts", "reduce"]
-    assert cluster.start_of("reduce-parts", 0)[1].share == Share(HEAVY, 0, 2)
-    assert cluster.start_of("reduce-parts", 1)[1].share == Share(HEAVY, 2, 4)
+    assert cluster.start_of("reduce-parts", 0)[1].inputs[0].share == Share(HEAVY, 0, 2)
+    assert cluster.start_of("reduce-parts", 1)[1].inputs[0].share == Share(HEAVY, 2, 4)
     assert sorted(start.attempt.partition for _, start in cluster.running("reduce")) == [0, 2]
     assert cluster.end("reduce") == [Verdict.WON] * 2
     assert cluster.end("reduce-parts") == [Verdict.ACCEPTED] * 2

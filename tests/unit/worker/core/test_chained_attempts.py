@@ -4,7 +4,7 @@ import msgspec
 
 from jobrunner.ids import Hash, Token
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import BlockOwner, CommitTaskDone, Start, Stop
+from jobrunner.protocol.worker import BlockOwner, CommitTaskDone, EdgeInput, Start, Stop
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import BATCH_DELAY_S, CHAIN_DELAY_S, outputs_here
 from tests.support.worker_core import OTHER, Worker, failed, map_done, sealable, start
@@ -106,5 +106,6 @@ def test_only_cleanup_report_may_be_deferred_until_next_job() -> None:
 def test_chained_reduce_reads_local_map_output() -> None:
     """The worker need not query a master, which does not know about the output yet."""
     _, map, reduce, _ = chain()
+    reduce = msgspec.structs.replace(reduce, inputs=(EdgeInput(map.attempt.stage),))
     outputs = outputs_here(reduce, map_done(map), owner := BlockOwner(start(1).token, "uuid", "host:1"))  # type: ignore[arg-type]
     assert (outputs.owners, outputs.owner, outputs.token, outputs.digest) == ([owner], [0], [map.token], [1])
