@@ -40,7 +40,7 @@ def test_level_is_raised_once_every_master_supports_it(tmp_path: Path) -> None:
         for master_id in (0, 1):
             stop(cluster, master_id)
             cluster.start_missing(env=upgraded)
-        cluster.client.transfer_leadership(0)
+        cluster.client.transfer(0)
         cluster.client.kv.put("key", b"before")
         assert level_of(cluster) == LEVEL
 
