@@ -312,10 +312,7 @@ class DirectoryCommitter(OutputCommitter):
         _set_up(self, lambda: self._retry.run(action, what="set up", url=self.paths.output), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
-        hides = self._plan.output.hides_parts
-        return open_attempt(
-            self.paths, self._disk, partition=partition, attempt=attempt, token=token, hides_parts=hides
-        )
+        return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         path = self.paths.attempt(partition=partition, attempt=attempt, token=token)
@@ -440,10 +437,7 @@ class ObjectStoreCommitter(OutputCommitter):
         _set_up(self, lambda: self._retry.run(action, what="set up", url=self._shown), self._plan)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
-        hides = self._plan.output.hides_parts
-        return open_store_attempt(
-            self.paths, self.store, partition=partition, attempt=attempt, token=token, hides_parts=hides
-        )
+        return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         discard_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
@@ -452,8 +446,7 @@ class ObjectStoreCommitter(OutputCommitter):
         return expand(winners.winners, lambda winner: read_store_listing(self.paths, self.store, winner))
 
     def publish(self, winners: Winners) -> None:
-        keeps_hidden = self._plan.output.hides_parts and self.store.kind == "manifest"
-        publisher = StorePublisher(self.paths, record_of(self._plan, winners, keeps_hidden=keeps_hidden), self.store)
+        publisher = StorePublisher(self.paths, record_of(self._plan, winners), self.store)
         with _proving_refusals(self):
             self._retry.run(publisher.publish, what="publish", url=self._shown)
 

@@ -44,7 +44,6 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     inputs: list[InputEntry]
     commit: str = "directory"  # The name of the committer.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
-    keeps_hidden: bool = False  # The files of a `manifest` output have hidden names.
     formats: list[FormatEntry] = []
     limit: int = 0
     earlier_code: list[EarlierCode] = []
@@ -85,9 +84,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     commit: str = "directory"
     not_promised: list[str] = []
     bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
-    # The parts of all outputs other than the main one. They are separate so that older readers do not mix them in.
-    named_parts: list[Part] = []
-    formats: list[FormatEntry] = []  # One per output. In older manifests, the extension identifies the format.
+    named_parts: list[Part] = []  # The parts of all outputs other than the main one.
+    formats: list[FormatEntry] = []  # One per output.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # The job was a trial, which read only this many records of each input.
     earlier_code: list[EarlierCode] = []  # The job was resumed with `ignore_code_changes`.
@@ -131,7 +129,6 @@ def make_record(
     inputs: Iterable[InputFile],
     commit: str = "directory",
     not_promised: Sequence[str] = (),
-    keeps_hidden: bool = False,
     formats: Sequence[FormatEntry] = (),
     limit: int = 0,
     earlier_code: Sequence[EarlierCode] = (),
@@ -146,7 +143,6 @@ def make_record(
         [InputEntry(shown_url(file.url), file.bytes, file.mtime_ns, file.etag) for file in inputs],
         commit,
         list(not_promised),
-        keeps_hidden,
         formats=list(formats),
         limit=limit,
         earlier_code=list(earlier_code),
@@ -155,7 +151,7 @@ def make_record(
     return record
 
 
-def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False) -> CommitRecord:
+def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
     """Return the commit record for a plan and its winners. Raises CorruptData if the winners conflict."""
     return make_record(
         plan.job,
@@ -166,7 +162,6 @@ def record_of(plan: CommitPlan, winners: Winners, *, keeps_hidden: bool = False)
         inputs=plan.inputs,
         commit=plan.output.commit,
         not_promised=plan.output.not_promised,
-        keeps_hidden=keeps_hidden,
         formats=plan.output.formats,
         limit=plan.output.limit,
         earlier_code=plan.output.earlier_code,

@@ -54,7 +54,7 @@ class Replay(msgspec.Struct):
         Propagates errors from user code, imports and I/O.
         """
         output = msgspec.structs.replace(
-            plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False, hides_parts=True
+            plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False
         )
         plan = msgspec.structs.replace(plan, output=output)
         code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps)

@@ -24,7 +24,7 @@ def make_plan(
     number: int, url: str, if_exists: IfExists = "error", commit: str = "directory", **capabilities: bool
 ) -> CommitPlan:
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
-    output = OutputPlan(url, if_exists, Text(), ".txt", commit, **{"hides_parts": True, **capabilities})
+    output = OutputPlan(url, if_exists, Text(), ".txt", commit, **capabilities)
     return CommitPlan(
         job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_attempts_max=3)
     )

@@ -15,7 +15,7 @@ from typing import Self
 
 from jobrunner.checksum import crc32
 from jobrunner.commit.directory.disk import Disk, FileSink, SinkLike
-from jobrunner.commit.directory.paths import StagingPaths, is_part_name, staged_name
+from jobrunner.commit.directory.paths import StagingPaths, hidden_name, is_part_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.errors import Refused
@@ -148,17 +148,16 @@ class AttemptWriters(ABC):
 class AttemptOutput(AttemptWriters):
     """The output files of one attempt, in its private directory."""
 
-    def __init__(self, paths: StagingPaths, path: str, disk: Disk, *, hides_parts: bool) -> None:
+    def __init__(self, paths: StagingPaths, path: str, disk: Disk) -> None:
         super().__init__()
         self.path = path
-        self._hides_parts = hides_parts
         self._paths = paths
         self._disk = disk
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output. Raises StageGone if the staging directory is gone."""
         assert not self._is_sealed and is_part_name(file_name), file_name
-        path = os.path.join(self.path, staged_name(file_name, is_hidden=self._hides_parts))
+        path = os.path.join(self.path, hidden_name(file_name))
         try:
             sink = self._disk.open_new(path)
         except FileNotFoundError as error:
@@ -188,9 +187,7 @@ class AttemptOutput(AttemptWriters):
         self._disk.remove_tree(self.path)
 
 
-def open_attempt(
-    paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int, hides_parts: bool
-) -> AttemptOutput:
+def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> AttemptOutput:
     """Create the attempt's directory.
 
     Raises Refused if it exists, since the attempt has then already run and no path may be written twice. Raises
@@ -204,4 +201,4 @@ def open_attempt(
     except FileNotFoundError as error:
         raise staging_gone(paths, disk) from error
     failpoint("commit.attempt.mkdir")
-    return AttemptOutput(paths, path, disk, hides_parts=hides_parts)
+    return AttemptOutput(paths, path, disk)

@@ -169,19 +169,11 @@ def directories_of(names: Iterable[str]) -> set[str]:
     return {name[:at] for name in names for at, character in enumerate(name) if character == "/"}
 
 
-def _flat_name(name: str) -> str:
-    """Return a name without a slash. Bad records keep the form that older workers have staged."""
-    directory, _, file = name.rpartition("/")
-    if "=" in directory:  # It may be too long, and may differ from another only in what `hidden_name` replaces.
-        return f"{hashlib.sha256(directory.encode()).hexdigest()[:32]}{_SEPARATOR}{file}"
-    return name.replace("/", "-" if name.startswith(f"{BAD_RECORDS}/") else _SEPARATOR)
-
-
 def hidden_name(name: str) -> str:
     """Return a slash-free name for an output file that `*.parquet`, `*.csv*` and `part-*` do not match."""
-    return f"_{_flat_name(name).replace('.', '_')}{HIDDEN_SUFFIX}"
-
-
-def staged_name(name: str, *, is_hidden: bool) -> str:
-    """Return an output file's name in the attempt directory, which is flat."""
-    return hidden_name(name) if is_hidden else _flat_name(name)
+    directory, _, file = name.rpartition("/")
+    if "=" in directory:  # It may be too long, and may differ from another only in the characters replaced below.
+        directory_hash = hashlib.sha256(directory.encode()).hexdigest()[:32]
+        name = f"{directory_hash}/{file}"
+    flat_name = name.replace("/", _SEPARATOR).replace(".", "_")
+    return f"_{flat_name}{HIDDEN_SUFFIX}"

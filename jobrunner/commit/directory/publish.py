@@ -28,7 +28,7 @@ from collections.abc import Callable
 import msgspec
 
 from jobrunner.commit.directory.disk import Disk, is_directory, rename_unless_occupied
-from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, directories_of, staged_name
+from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, directories_of, hidden_name
 from jobrunner.commit.directory.staging import (
     find_instance,
     hide_replaced_output,
@@ -242,13 +242,10 @@ class Publisher:
             rename_unless_occupied(self._disk, self._make_temporary(), path)
 
     def _find_file(self, winner: Winner, file: OutputFile, instance: Instance) -> str:
-        """Locate a winner's file in its attempt directory or in final/, and check its size.
-
-        The file has a hidden name unless an older version planned the job.
-        """
+        """Locate a winner's file in its attempt directory or in final/, and check its size."""
         directory = self._paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
-        sources = [os.path.join(directory, staged_name(file.file, is_hidden=is_hidden)) for is_hidden in (True, False)]
-        for path in (*sources, os.path.join(instance.final, file.file)):
+        source = os.path.join(directory, hidden_name(file.file))
+        for path in (source, os.path.join(instance.final, file.file)):
             status = self._disk.stat(path)
             if status is None:
                 continue
@@ -260,7 +257,7 @@ class Publisher:
         if self._disk.stat(instance.final) is None:
             raise FileNotFoundError(errno.ENOENT, "moved on", instance.final)
         what = f"{file.file}, written and synced by attempt {_describe(winner)}, is neither in {directory} nor moved"
-        raise CorruptData(what, url=sources[0])
+        raise CorruptData(what, url=source)
 
     def _move_old_output(self, current: OutputState, instance: Instance) -> bool:
         """Move any previous job output to old/output, or occupy that path with a placeholder. Return False to retry."""

@@ -33,18 +33,17 @@ _sealed = msgspec.json.Decoder(dict[str, Staged])
 class StoreAttempt(AttemptWriters):
     """The output files of one attempt, staged in the store."""
 
-    def __init__(
-        self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
-    ) -> None:
+    def __init__(self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:
         super().__init__()
-        self._paths, self._store, self._hides_parts = paths, store, hides_parts
+        self._paths = paths
+        self._store = store
         self._identity = {"partition": partition, "attempt": attempt, "token": token}
         self._sinks: dict[str, Sink] = {}
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output."""
         assert not self._is_sealed and is_part_name(file_name), file_name
-        name = hidden_name(file_name) if self._hides_parts else file_name
+        name = hidden_name(file_name)
         source = f"{self._paths.data(**self._identity)}/{name}"
         metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
@@ -73,7 +72,7 @@ class StoreAttempt(AttemptWriters):
 
 
 def open_store_attempt(
-    paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int, hides_parts: bool
+    paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
 ) -> StoreAttempt:
     """Start an attempt. Raises StageGone if the job has finished, and Refused if this attempt has already run."""
     if store.head(paths.marker) is None:
@@ -82,7 +81,7 @@ def open_store_attempt(
     data = uuid.uuid4().hex.encode()
     if not store.create(claim, data) and store.read(claim)[0] != data:
         raise Refused(f"{claim} exists: this attempt has run before")
-    return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token, hides_parts=hides_parts)
+    return StoreAttempt(paths, store, partition=partition, attempt=attempt, token=token)
 
 
 def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:

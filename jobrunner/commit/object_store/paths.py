@@ -88,10 +88,10 @@ class StorePaths(msgspec.Struct, frozen=True):
         return StorePaths(self.url, self.output, job)
 
 
-def kept_path(job: JobId, winner: Winner, file: str, *, is_hidden: bool) -> str:
+def kept_path(job: JobId, winner: Winner, file: str) -> str:
     """Return the final path of a file in a `manifest` output, relative to the output."""
     directory = attempt_directory(partition=winner.partition, attempt=winner.attempt, token=winner.token)
-    return f"{ROOT}/{job}/data/{directory}/{hidden_name(file) if is_hidden else file}"
+    return f"{ROOT}/{job}/data/{directory}/{hidden_name(file)}"
 
 
 def check_store_url(url: str) -> None:

@@ -232,7 +232,7 @@ class StorePublisher:
             raise CorruptData(f"the file listing {error.filename} is lost", url=paths.url) from error
 
         def path_of(winner: Winner, file: OutputFile) -> str:
-            return kept_path(record.job, winner, file.file, is_hidden=record.keeps_hidden)
+            return kept_path(record.job, winner, file.file)
 
         self._manifest = encode_manifest(make_manifest(record, path_of if self._is_manifest else None))
         return True
@@ -317,7 +317,7 @@ class StorePublisher:
     def _release_file(self, winner: Winner, file: OutputFile, staged: Staged | None) -> None:
         target = self._paths.part(file.file)
         if self._is_manifest:
-            path = kept_path(self._record.job, winner, file.file, is_hidden=self._record.keeps_hidden)
+            path = kept_path(self._record.job, winner, file.file)
             head = self._store.head(self._paths.part(path))
         else:
             head = self._store.head(target)

@@ -124,12 +124,11 @@ def test_retraction_restores_old_parts_and_hides_new_ones(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("point", ["commit.record.after", "commit.move.one", "commit.publish.after"])
-def test_job_from_older_client_keeps_plain_names_and_is_recovered(tmp_path: Path, point: str) -> None:
-    """During an upgrade, an older worker may publish a newer worker's files, and vice versa."""
+def test_files_with_hidden_names_are_recovered(tmp_path: Path, point: str) -> None:
     run_job(make_commit(tmp_path / "out"), 3)
-    commit = DirectoryCommitter(make_plan(2, str(tmp_path / "out"), "replace", hides_parts=False))
+    commit = DirectoryCommitter(make_plan(2, str(tmp_path / "out"), "replace"))
     winners = prepare(commit)
-    assert os.listdir(commit.paths.attempt(partition=1, attempt=0, token=101)) == ["part-00001.txt"]
+    assert os.listdir(commit.paths.attempt(partition=1, attempt=0, token=101)) == [hidden_name("part-00001.txt")]
     arm(f"{point}=error")
     with pytest.raises(StorageFailed):
         commit.publish(winners)
@@ -151,25 +150,23 @@ def test_staged_objects_never_match_a_glob(kind: Kind) -> None:
     assert found == set()
 
 
-@pytest.mark.parametrize("hides_parts", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_objects_with_hidden_or_plain_names_are_recovered(kind: Kind, hides_parts: bool) -> None:
+def test_objects_with_hidden_names_are_recovered(kind: Kind) -> None:
     store, url = FakeStore(kind), f"s3://{jobs.OUTPUT}"
-    plan = make_plan(1, url, "replace", kind, hides_parts=hides_parts)
+    plan = make_plan(1, url, "replace", kind)
     commit = ObjectStoreCommitter(plan, store=store)
     arm("commit.record.after=error")
     with pytest.raises(StorageFailed):
         commit.publish(prepare(commit))
-    assert bool(matching(store.objects)) != hides_parts
+    assert not matching(store.objects)
     assert [found.outcome for found in StoreOutput(url, jobs.OUTPUT, store).recover()] == [RecoveryOutcome.PUBLISHED]
     assert jobs.seen_by_readers(store) == jobs.expected(commit)
 
 
-@pytest.mark.parametrize("hides_parts", [False, True])
 @pytest.mark.parametrize("extension", [".txt", ".txt.gz", ".txt.zst"])
-def test_kept_parts_are_read_without_their_extension(extension: str, hides_parts: bool) -> None:
+def test_kept_parts_are_read_without_their_extension(extension: str) -> None:
     url = "memory:///globs/out"
-    commit = ObjectStoreCommitter(make_plan(1, url, commit="manifest", hides_parts=hides_parts, can_withdraw=False))
+    commit = ObjectStoreCommitter(make_plan(1, url, commit="manifest", can_withdraw=False))
     try:
         commit.set_up()
         with commit.open_attempt(0, 0, 1) as attempt:

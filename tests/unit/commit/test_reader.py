@@ -97,7 +97,7 @@ def test_decided_store_output_is_recovered_without_masters(store: None) -> None:
     assert [(one.outcome, one.job) for one in place.recover()] == [(RecoveryOutcome.UNDECIDED, commit.paths.job)]
     from jobrunner.commit.manifest import record_of
 
-    commit.store.put(commit.paths.record, encode_record(record_of(commit._plan, winners, keeps_hidden=True)))
+    commit.store.put(commit.paths.record, encode_record(record_of(commit._plan, winners)))
     assert [left.is_decided for left in place.leftovers()] == [True]
     assert [one.outcome for one in place.recover()] == [RecoveryOutcome.PUBLISHED]
     assert len(list(open_output(URL))) == 2 and place.recover() == [] and place.leftovers() == []
