@@ -87,6 +87,7 @@ def test_only_runnable_tasks_count_as_queued() -> None:
     """Workers started for reduce tasks would sit idle until the map tasks finish."""
     stages = [StageStatus(StageName("map"), TaskKind.MAP, 10, 4, 2, {}),
               StageStatus(StageName("reduce"), TaskKind.REDUCE, 50, 0, 0, {})]  # fmt: skip
+    stages[1] = replace(stages[1], edges=(Edge(StageName("map"), EdgeKind.SHUFFLE),))
     job = JobStatus(job_id_from_number(1), "wc", JobState.RUNNING, None, "/o", 0, None, stages, {}, None, False, 1)
     assert open_tasks(job) == 4
     edges = Edge(StageName("map"), EdgeKind.SHUFFLE), Edge(StageName("other"), EdgeKind.SHUFFLE)

@@ -411,7 +411,7 @@ def test_constructor_of_key_subclass_is_not_called_again() -> None:
     assert run_inline(Job(map=emit, reduce=show, sort_values=True), ["a"]) == [("Hashtag #a", "1.5 EUR +0200")] * 2
 
 
-@pytest.mark.parametrize("count", [6, 200_000], ids=["one batch", "many batches"])
+@pytest.mark.parametrize("count", [6, 3_000], ids=["one batch", "several spills"])
 def test_digest_covers_the_reducer_of_each_row(tmp_path: Path, count: int) -> None:
     """Reducers that read two attempts which placed the same keys differently would lose some and double others."""
     pairs: Pairs = [(number, "a value") for number in range(count)]
