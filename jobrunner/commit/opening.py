@@ -1,6 +1,7 @@
 """`open_output`, for output directories and for tables."""
 
 import os
+import sys
 
 from jobrunner.commit import reader
 from jobrunner.commit.reader import NoOutput, Output
@@ -8,7 +9,10 @@ from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import is_table
 from jobrunner.protocol.values import MAIN_OUTPUT
-from jobrunner.storage.urls import shown_url
+from jobrunner.storage.urls import is_local, shown_url
+
+# An audit event for reads that raise none themselves. A task that raises it is not reused by a resumed job.
+_UNOBSERVED = "jobrunner.unobserved_output"
 
 
 def open_output(
@@ -25,6 +29,8 @@ def open_output(
     belongs to a failed job.
     """
     url = os.fspath(url)
+    if not is_local(url):
+        sys.audit(_UNOBSERVED, url)
     if is_table(format):
         table = _open_table(url, format)
     else:
@@ -42,6 +48,7 @@ def open_output(
 def _open_table(url: str, format: OutputFormat | str | None) -> Output | None:
     from jobrunner.commit.table.maintenance import open_table_output
 
+    sys.audit(_UNOBSERVED, url)
     try:
         return open_table_output(url, format)
     except OSError as error:

@@ -26,6 +26,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
 from jobrunner.errors import CorruptData, StorageFailed
 from jobrunner.files import make_directories, open_named, remove_tree
+from jobrunner.formats.whole_files import Files
 from jobrunner.functions.pickling import order_classes
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import PREFIX
@@ -119,7 +120,10 @@ class _Attempt(TaskStorage):
                 self._keep(replace(record, report=done), store)
                 return replace(done, counters=done.counters | marks)
         named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
-        with opened_files.observer.observing(self._run.directory, named=named, compared=self._input_files):
+        opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
+        with opened_files.observer.observing(
+            self._run.directory, named=named, input=self._input_files, opens_input=opens_input
+        ):
             done = compute(self)
         observed = opened_files.observer.reads
         record = FinishedTask(

@@ -16,11 +16,12 @@ import linecache
 import mmap
 import os
 import re
+import shutil
 import stat
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
-from functools import cache
+from functools import cache, lru_cache
 from types import FrameType
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -40,21 +41,26 @@ _SPECIAL = "special"  # The version of a device, a pipe or a socket.
 _TOO_MANY = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
 _CHILD_READ = "a child process read files"
 _CHILD_STARTED = "they started another Python interpreter, whose reads cannot be observed"
+_OPENED_DIRECTORY = "they opened a directory with os.open, and reads relative to it cannot be observed"
+_READ_TABLE = "they read a table or a remote output with open_output, which should be an input instead"
 
 # What these modules open is input, output or source code, which is compared elsewhere or not at all.
 _OWN_IO = (
     *(OWN_DIRECTORY + name for name in ("storage/", "formats/", "commit/", "resume/", "shuffle/files/", "files.py")),
     *(OWN_DIRECTORY + name for name in ("system.py", "runtime/finished_work.py", "runtime/loading/side_files.py")),
-    linecache.__file__,
     __file__,
 )
 _OPEN_OUTPUT = tuple(OWN_DIRECTORY + name for name in ("commit/opening.py", "commit/reader.py"))  # The job calls it.
 _STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
 # These search the directories in sys.path, whose entries change with every output that is written beside the job.
-_MODULE_SEARCH = re.compile(r"importlib|pkg_resources|pkgutil")
+_MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
+_MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
 # multiprocessing and its derivatives start an interpreter without an event, and then open a pipe to it in these files.
 _STARTS_INTERPRETER = re.compile(r"/popen_(spawn|forkserver|loky)\w*\.py$")
 _INTERPRETER = re.compile(r"""(^|[\s/"'])python[\d.]*($|[\s"'])""")
+_PYTHON_SCRIPT = re.compile(rb"#!(/bin/sh\n'''exec' )?[^\n]*python")  # pip writes the longer form for long paths.
+_COMMAND_WORD = re.compile(r"[\w./+-]+")
+_COMMAND_WORDS_MAX = 64
 
 
 class Reads(msgspec.Struct, frozen=True):
@@ -101,7 +107,12 @@ def _log_version(path: str) -> str:
 
 class _File(msgspec.Struct, frozen=True):
     path: str  # Under which a later run finds it.
+    real: str  # Without symbolic links.
     version: str  # Before it was first read.
+    is_input: bool  # The task's key covers it, but not the keys of later tasks that remember its content.
+
+    def is_deleted(self) -> bool:
+        return bool(self.version) and not os.path.exists(self.real)
 
 
 class ReadObserver:
@@ -114,6 +125,7 @@ class ReadObserver:
         """Forget everything, and observe nothing until the next `observing`."""
         self._imported = Reads()
         self._remembered: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
+        self._last_input: set[tuple[str, str]] = set()  # What the last task has opened of its own input.
         self._doubt = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
         self._read: dict[str, _File | None] = {}  # None: the file does not count.
@@ -121,20 +133,27 @@ class ReadObserver:
         self._created: set[str] = set()  # Written before they were read.
         self._directory = ""
         self._working_directory = ""
-        self._compared: Callable[[], Collection[str]] = tuple
+        self._input: Callable[[], Collection[str]] = tuple
+        self._opens_input = False
         self._idle_thread: int | None = None  # Between tasks, this thread runs only our own code. Others may not.
         self._pid = 0
         self._child_flags: list[mmap.mmap] = []  # A byte of shared memory, which a forked child sets if it reads.
 
     @contextlib.contextmanager
     def observing(
-        self, directory: str, *, named: Iterable[str] = (), compared: Callable[[], Collection[str]] = tuple
+        self,
+        directory: str,
+        *,
+        named: Iterable[str] = (),
+        input: Callable[[], Collection[str]] = tuple,
+        opens_input: bool = False,
     ) -> Iterator[None]:
         """Observe an import or a task, and add what it has read to `reads`.
 
-        directory: The worker's. It holds shipped files and scratch space, which do not count.
-        named:     Files that count as read if they exist.
-        compared:  Returns the real paths of files that need no further comparison, such as the task's input.
+        directory:   The worker's. It holds shipped files and scratch space, which do not count.
+        named:       Files that count as read if they exist.
+        input:       Returns the real paths of the task's input, which is compared elsewhere.
+        opens_input: The records are files that functions open. Later tasks are assumed not to remember them.
         """
         _start_listening()
         if self._pid != os.getpid():  # A slot keeps the flag of the import, whose children may serve it.
@@ -142,7 +161,10 @@ class ReadObserver:
             self._child_flags.append(mmap.mmap(-1, 1))
         self._directory = directory
         self._working_directory = _absolute(".")
-        self._compared = cache(compared)
+        self._input = cache(input)
+        self._opens_input = opens_input
+        self._remembered |= self._last_input
+        self._last_input = set()
         for path in filter(os.path.isfile, named):
             self._note_read(path)
         self._idle_thread = None
@@ -174,6 +196,7 @@ class ReadObserver:
     def forget_tasks(self) -> None:
         """Forget what tasks have read, because no later one can remember it."""
         self._remembered = set()
+        self._last_input = set()
         self._doubt = ""
 
     def _finish(self) -> None:
@@ -186,10 +209,13 @@ class ReadObserver:
         for absolute, file in list(read.items()):  # Another thread may still add one.
             if file is None or len(self._remembered) > FILES_MAX:
                 continue
-            is_deleted = file.version and not os.path.exists(absolute)
-            is_changed = absolute in writable and file_version(absolute) != file.version
-            if not (is_deleted or is_changed):
-                self._remembered.add((escape_surrogates(file.path), file.version))
+            is_changed = absolute in writable and file_version(file.real) != file.version
+            if is_changed or file.is_deleted():
+                continue
+            was_temporary_link = file.version and not os.path.exists(absolute)
+            path = file.real if was_temporary_link else file.path
+            files = self._last_input if file.is_input else self._remembered
+            files.add((escape_surrogates(path), file.version))
 
     # --- events ---
 
@@ -209,6 +235,8 @@ class ReadObserver:
         path = os.fsdecode(file)
         if is_installed(path) or not _is_for_job():
             return
+        if mode is None and self._opens_data_directory(path):
+            self._add_doubt(_OPENED_DIRECTORY)
         if path.endswith(".pyc"):  # An import does not open the source if the cached bytecode is current.
             with contextlib.suppress(ValueError):
                 path = importlib.util.source_from_cache(path)
@@ -224,11 +252,19 @@ class ReadObserver:
         elif (starts_empty or not os.path.exists(absolute)) and len(self._created) < FILES_MAX:
             self._created.add(absolute)
 
+    def _opens_data_directory(self, path: str) -> bool:
+        """Return whether `os.open` is about to return a `dir_fd`, which the events of later calls leave out."""
+        if not os.path.isdir(path) or self._is_exempt(os.path.realpath(path) + os.sep):
+            return False
+        return next(_callers(), "") != shutil.__file__  # `rmtree` only deletes.
+
     def _on_listing(self, directory: str | bytes | int | None) -> None:
         if isinstance(directory, int):
             return
         path = os.fsdecode(directory or ".")
-        if not is_installed(path + os.sep) and _is_for_job(unless=_MODULE_SEARCH):
+        is_searched = path in sys.path or path == os.getcwd()
+        ignored = _MODULE_LISTING if is_searched else _MODULE_SEARCH
+        if not is_installed(path + os.sep) and _is_for_job(unless=ignored):
             self._note_read(path)
 
     def _on_sqlite(self, database: str | bytes) -> None:
@@ -246,8 +282,11 @@ class ReadObserver:
     def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
         words = [arguments] if isinstance(arguments, str | bytes | os.PathLike) else list(arguments)
         command = " ".join(map(os.fsdecode, [program or "", *words]))
-        if (sys.executable in command or _INTERPRETER.search(command)) and _is_for_job():
+        if _is_for_job() and _starts_python(command):
             self._add_doubt(_CHILD_STARTED)
+
+    def _on_table(self, url: str) -> None:
+        self._add_doubt(_READ_TABLE)
 
     def _add_doubt(self, doubt: str) -> None:
         self._doubt = self._doubt or doubt
@@ -260,7 +299,8 @@ class ReadObserver:
             return
         file = self._identify(path, absolute)
         if file is not None and os.getpid() != self._pid:
-            self._add_doubt(_CHILD_READ)
+            if not file.is_input:
+                self._add_doubt(_CHILD_READ)
         elif len(self._read) <= FILES_MAX:
             self._read[absolute] = file
         elif file is not None:
@@ -270,24 +310,32 @@ class ReadObserver:
     def _make_room(self) -> None:
         """Drop the entries of files that do not count or are deleted. Give up if that leaves too many."""
         for absolute, file in list(self._read.items()):
-            if file is None or (file.version and not os.path.exists(absolute)):
+            if file is None or file.is_deleted():
                 self._read.pop(absolute, None)
         if len(self._read) >= FILES_MAX:
             self._add_doubt(_TOO_MANY)
 
     def _identify(self, path: str, absolute: str) -> _File | None:
         """Return a file's path and version, or None if it does not count."""
-        own = os.path.realpath(self._directory) + os.sep
         real = os.path.realpath(path)
-        if real.startswith((own, *system.KERNEL_DIRECTORIES)) or is_installed(real) or real in self._compared():
+        if self._is_exempt(real):
             return None
-        is_shipped_link = path.startswith((own, self._directory + os.sep))  # Its directory differs in each run.
-        if is_shipped_link or _absolute(".") != self._working_directory:
+        is_input = real in self._input()
+        if is_input and self._opens_input:
+            return None
+        if _absolute(".") != self._working_directory:
+            path = absolute
+        own = (self._directory + os.sep, os.path.realpath(self._directory) + os.sep)
+        if path.startswith(own):  # A link to a shipped file, whose directory differs in each run.
             path = real
         version = file_version(path)
         if version == _SPECIAL:
             return None
-        return _File(path, version)
+        return _File(path, real, version, is_input)
+
+    def _is_exempt(self, real: str) -> bool:
+        own = os.path.realpath(self._directory) + os.sep
+        return real.startswith((own, *system.KERNEL_DIRECTORIES)) or is_installed(real)
 
 
 _HANDLERS: dict[str, Callable[..., None]] = {
@@ -300,6 +348,7 @@ _HANDLERS: dict[str, Callable[..., None]] = {
     "os.exec": ReadObserver._on_program,
     "os.posix_spawn": ReadObserver._on_program,
     "os.system": ReadObserver._on_program,
+    "jobrunner.unobserved_output": ReadObserver._on_table,
 }
 
 observer = ReadObserver()
@@ -312,9 +361,29 @@ def _start_listening() -> None:
 
 def _absolute(path: str) -> str:
     try:
+        if os.pardir in path:  # `abspath` would cancel it against a symbolic link.
+            return os.path.join(os.getcwd(), path)
         return os.path.abspath(path)
     except OSError:  # The working directory has been deleted.
         return path
+
+
+def _starts_python(command: str) -> bool:
+    """Return whether a command line names a Python interpreter, or an executable script that starts one."""
+    if sys.executable in command or _INTERPRETER.search(command):
+        return True
+    words = _COMMAND_WORD.findall(command)[:_COMMAND_WORDS_MAX]
+    return any(_is_python_script(word, os.getcwd()) for word in words)
+
+
+@lru_cache(maxsize=256)
+def _is_python_script(name: str, working_directory: str) -> bool:
+    program = shutil.which(name)
+    if program is None or not os.path.isfile(program):
+        return False
+    with contextlib.suppress(OSError), open(program, "rb") as file:
+        return _PYTHON_SCRIPT.match(file.read(512)) is not None
+    return False
 
 
 def _callers() -> Iterator[str]:
@@ -332,15 +401,23 @@ def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
     The job's function may itself come from a library, so anything that we are not known to do counts.
     """
     is_own_io = False
+    callee = ""
     for file in _callers():
+        if callee == linecache.__file__ != file:  # Libraries call it for the source lines of tracebacks and warnings.
+            return not _is_library(file) and not file.startswith(OWN_DIRECTORY)
+        callee = file
         if file.startswith(_OPEN_OUTPUT):
             return True
         if file.startswith(_OWN_IO):
-            if file in (__file__, linecache.__file__):
+            if file == __file__:
                 return False
             is_own_io = True
-        elif file.startswith(OWN_DIRECTORY) or not (is_installed(file) or file.startswith("<frozen ")):
+        elif file.startswith(OWN_DIRECTORY) or not _is_library(file):
             return not is_own_io
         elif unless is not None and unless.search(file):
             return False
     return not is_own_io and threading.current_thread().name != _STORE_THREAD
+
+
+def _is_library(file: str) -> bool:
+    return is_installed(file) or file.startswith("<frozen ")

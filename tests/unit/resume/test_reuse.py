@@ -6,6 +6,7 @@ import io
 import os
 import py_compile
 import sqlite3
+import sys
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -226,6 +227,80 @@ def test_file_that_is_read_from_another_working_directory_is_compared(project: P
     assert project.resume().reused == ALL_MAPS
     project.write("below/add", "2")
     assert project.resume().reused == NO_MAPS
+
+
+READ_THROUGH_TEMPORARY_LINK = """import tempfile
+def read():
+    with tempfile.TemporaryDirectory(dir=".") as directory:
+        os.symlink(os.path.abspath("below/add"), f"{directory}/link")
+        return Path(f"{directory}/link").read_text()"""
+READ_LINK_AFTER_CHDIR = """import contextlib
+def read():
+    with contextlib.chdir("below"):
+        return Path("current").read_text()"""
+
+
+@pytest.mark.parametrize(
+    ("setup", "use"),
+    [
+        ("", "Path('link/../add').read_text()"),
+        (READ_THROUGH_TEMPORARY_LINK, "read()"),
+        (READ_LINK_AFTER_CHDIR, "read()"),
+        ("import linecache", "linecache.clearcache() or linecache.getline('below/add', 1)"),
+        ("import pkgutil", "len(list(pkgutil.iter_modules(['below/deep'])))"),
+    ],
+    ids=["parent of a link", "temporary link", "link after chdir", "linecache", "plugins"],
+)
+def test_indirect_read_is_compared(project: Project, setup: str, use: str) -> None:
+    def write_version(number: str) -> None:
+        project.write("below/add", number)
+        project.write(f"below/deep/version{number}.py", number)
+        Path("below/current").unlink(missing_ok=True)
+        os.symlink(f"deep/version{number}.py", "below/current")
+
+    write_version("1")
+    os.symlink("below/deep", "link")
+    fail_in_reduce(project, "int(number)", f"int({use})", "import random", f"from pathlib import Path\n{setup}")
+    assert project.resume().reused == ALL_MAPS
+    write_version("2")
+    assert project.resume().reused == NO_MAPS
+
+
+@pytest.mark.parametrize(
+    ("use", "reason"),
+    [
+        ("subprocess.call(['./helper'])", "they started another Python interpreter"),
+        ("os.system('true && ./helper')", "they started another Python interpreter"),
+        ("len(list(os.fwalk('in'))) - 1", "they opened a directory"),
+        ("len(list(jr.open_output('rates')))", "they read a table"),
+    ],
+)
+def test_task_with_reads_that_raise_no_event_is_not_reused(
+    project: Project, use: str, reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    project.write("helper", f"#!{sys.executable} -S\n")
+    os.chmod("helper", 0o755)
+    if "rates" in use:
+        pytest.importorskip("deltalake").write_deltalake("rates", pa.table({"rate": [1]}))
+    fail_in_reduce(project, "int(number)", f"int(number) + {use}", "import random", "import subprocess")
+    project.resume()
+    assert project.resume().reused == NO_MAPS
+    assert f"must run because {reason}" in caplog.text
+
+
+def test_input_that_a_task_opens_counts_for_the_later_tasks_of_its_process(tmp_path: Path) -> None:
+    header = tmp_path / "header"
+    header.write_text("a")
+    observer = opened_files.observer
+    try:
+        with observer.observing(str(tmp_path / "worker"), input=lambda: [os.path.realpath(header)]):
+            header.read_text()
+        assert observer.reads.files == ()
+        with observer.observing(str(tmp_path / "worker")):
+            pass
+        assert [path for path, _ in observer.reads.files] == [str(header)]
+    finally:
+        observer.reset()
 
 
 def test_output_of_another_job_that_a_function_opens_is_compared(project: Project) -> None:
