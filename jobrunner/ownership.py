@@ -41,6 +41,15 @@ def other_writers_along(path: StrPath) -> str:
     return other_writers(resolved)
 
 
+def other_owner(path: StrPath) -> str:
+    """Describe who else owns a file, a directory or a link."""
+    try:
+        status = os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    return _other_owner(path, status)
+
+
 def _other_owner(path: StrPath, status: os.stat_result) -> str:
     if status.st_uid in (os.geteuid(), 0, os.stat("/").st_uid):  # In a user namespace, root has another number.
         return ""

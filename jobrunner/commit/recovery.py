@@ -20,6 +20,7 @@ from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store
 from jobrunner.commit.object_store.staging import inspect_store_output, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
+from jobrunner.ownership import other_owner
 from jobrunner.storage.object_store import ManifestStore, ObjectStore, Staged
 from jobrunner.storage.urls import local_path, shown_url
 
@@ -112,6 +113,9 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
 
     def delete_if_over(self, job: JobId) -> bool:
         paths = staging_paths_at(self.path, job)
+        # In a shared directory, anyone can create these names, and a cleanup would restore what they hold.
+        if isinstance(self.disk, PosixDisk) and (other_owner(paths.staging) or other_owner(paths.trash)):
+            return False
         was_cleaning_up = self.disk.stat(paths.staging) is None and self._is_published(paths)
         # The sentinel is created first and deleted last. Only a stale setup creates directories after that.
         is_stale = find_sentinel(paths, self.disk) is None and not self._count_staged(paths)

@@ -10,10 +10,14 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
+from jobrunner.api.leftovers import clean_up_leftovers
 from jobrunner.commit.table.maintenance import TableLocation
+from jobrunner.commit.table.protocol import COMMITS, STAGING
 from jobrunner.errors import SpecError
 from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, trusted_address
 from jobrunner.formats.lakehouse.table import Address
+from jobrunner.ids import job_id_from_number
+from jobrunner.spec.settings import Settings
 from tests.support.tables import Lake
 
 ROWS = [{"day": 1}]
@@ -96,3 +100,28 @@ def test_configuration_in_a_shared_working_directory_is_refused(
     Path(".pyiceberg.yaml").chmod(0o666)
     with pytest.raises(SpecError, match="every user can write"):
         jr.Iceberg().address("shop.sales")
+
+
+@pytest.mark.parametrize("linked", [STAGING, f"{STAGING}/JOB", "data", "data/JOB"])
+def test_cleanup_follows_no_link_out_of_the_table(lake: Lake, tmp_path: Path, linked: str) -> None:
+    table = Path(lake.location)
+    [manifest] = (table / COMMITS).iterdir()
+    job = manifest.stem
+    for directory in (table / STAGING / job, table / "data" / job):
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "notes").touch()
+    link = table / linked.replace("JOB", job)
+    outside = link.rename(tmp_path / "outside")
+    link.symlink_to(outside)
+    before = sorted(outside.rglob("*"))
+    clean_up_leftovers(lake.name, job_id_from_number(99), Settings(), format=lake.format())
+    with pytest.raises(OSError, match="is a symbolic link"):
+        TableLocation(lake.location).recover()
+    assert sorted(outside.rglob("*")) == before
+
+
+def test_staging_directory_that_is_not_named_after_a_job_is_ignored(lake: Lake) -> None:
+    staging = Path(lake.location, STAGING, "notes")
+    staging.mkdir(parents=True)
+    (staging / "GATE").touch()
+    assert TableLocation(lake.location).leftovers() == []

@@ -8,8 +8,10 @@ import contextlib
 import errno
 import os
 import uuid
+from itertools import takewhile
+from pathlib import Path
 
-from jobrunner.commit.directory.disk import Disk, is_directory, mkdir_unless_there, rename_unless_occupied
+from jobrunner.commit.directory.disk import Disk, PosixDisk, is_directory, mkdir_unless_there, rename_unless_occupied
 from jobrunner.commit.directory.paths import (
     HIDDEN_SUFFIX,
     PLACEHOLDER,
@@ -130,11 +132,19 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
         if "final" not in entries or "old" not in entries:
             continue
         is_unpublished = True
+        if isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent):
+            continue  # A publisher creates no links, and this one would make us move somebody else's directory.
         if disk.list(os.path.dirname(instance.old)) and disk.list(instance.old) not in ([], [PLACEHOLDER]):
             if not rename_unless_occupied(disk, instance.old, paths.output):
                 disk.rename(instance.old, paths.set_aside)
             disk.sync_directory(paths.parent)
     return is_unpublished
+
+
+def _has_link(path: str, *, below: str) -> bool:
+    """Return whether one of the directories between `below` and `path` is a symbolic link."""
+    directories = takewhile(lambda directory: directory != Path(below), Path(path).parents)
+    return any(directory.is_symlink() for directory in directories)
 
 
 def hide_replaced_output(paths: StagingPaths, disk: Disk) -> None:

@@ -1,8 +1,9 @@
 """File operations in a table's directory. Paths are relative to it, and all methods raise OSError."""
 
 import contextlib
+import errno
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import PosixDisk, SinkLike
@@ -56,6 +57,8 @@ def open_directory(url: str) -> TableDirectory:
 
 
 class _LocalDirectory:
+    """Others may write to a table, so no symbolic link in it is followed to create, list or delete files."""
+
     def __init__(self, url: str) -> None:
         self.url, self._disk = url, PosixDisk()
 
@@ -86,6 +89,7 @@ class _LocalDirectory:
 
     def _create(self, path: str, create: Callable[[str], T]) -> T:
         """Create a file and its parents, which another job may prune in between."""
+        self._refuse_links(os.path.dirname(path))
         full = f"{self.url}/{path}"
         for _ in range(_CREATE_TRIES):
             with contextlib.suppress(FileNotFoundError):
@@ -102,6 +106,7 @@ class _LocalDirectory:
                 self._disk.sync_directory(f"{self.url}/{directory}")
 
     def files(self, directory: str) -> list[str]:
+        self._refuse_links(directory)
         found = os.walk(f"{self.url}/{directory}", onerror=_raise_unless_missing)
         return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in found for name in names)
 
@@ -112,14 +117,33 @@ class _LocalDirectory:
             return []
 
     def delete(self, path: str) -> None:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(f"{self.url}/{path}")
+        directory, name = os.path.split(path)
+        with contextlib.suppress(FileNotFoundError), self._opened(directory) as descriptor:
+            os.unlink(name, dir_fd=descriptor)
 
     def prune(self, directory: str) -> None:
+        self._refuse_links(directory)
         inside = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
         for path in (*inside, *(f"{self.url}/{parent}" for parent in _parents(directory))):
             with contextlib.suppress(OSError):
                 os.rmdir(path)
+
+    def _refuse_links(self, directory: str) -> None:
+        for path in (directory, *_parents(directory)):
+            if path and os.path.islink(f"{self.url}/{path}"):
+                raise OSError(errno.ELOOP, f"{path} is a symbolic link, which may lead out of the table", self.url)
+
+    @contextlib.contextmanager
+    def _opened(self, directory: str) -> Iterator[int]:
+        """Open a directory one component at a time, so that nobody can exchange one for a link after the check."""
+        self._refuse_links(directory)
+        with contextlib.ExitStack() as stack:
+            descriptor = os.open(self.url, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            for name in filter(None, directory.split("/")):
+                descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=descriptor)
+                stack.callback(os.close, descriptor)
+            yield descriptor
 
 
 def _parents(path: str) -> Iterable[str]:

@@ -44,6 +44,8 @@ from jobrunner.storage.urls import canonical_url, is_local, shown_url
 if TYPE_CHECKING:
     from jobrunner.formats.lakehouse.scan import Scan
 
+_JOB_ID = re.compile(r"j-[0-9a-z]{26}")
+
 
 def find_table(url: str) -> Address | None:
     """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
@@ -103,6 +105,8 @@ class TableLocation:
     def leftovers(self) -> list[Leftover]:
         leftovers = []
         for name in self._directory.names(STAGING):
+            if not _JOB_ID.fullmatch(name):  # The name becomes part of the paths that a cleanup deletes.
+                continue
             job = self._job(JobId(name))
             count = len(job.unlisted_files()) + len(self._directory.files(job.staging))
             path = f"{shown_url(self._directory.url)}/{job.data}"

@@ -165,6 +165,30 @@ def test_directories_of_a_stale_setup_are_deleted_once_the_sentinel_is_gone(outp
     assert beside(output) == []
 
 
+def test_link_in_a_trash_directory_is_not_followed(output: Path, tmp_path: Path) -> None:
+    unrelated = tmp_path / "unrelated" / "output"
+    unrelated.mkdir(parents=True)
+    (unrelated / "notes").touch()
+    paths = make_commit(output, 2).paths
+    commit = Path(paths.trashed(paths.commit))
+    (commit / "a" / "old").mkdir(parents=True)
+    (commit / "b" / "final").mkdir(parents=True)
+    (commit / "b" / "old").symlink_to(unrelated.parent)
+    clean_up_leftovers(str(output), NEXT, Settings())
+    assert os.listdir(unrelated) == ["notes"]
+    assert not output.exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create another user's files")
+def test_leftovers_of_another_user_are_only_reported(output: Path, caplog: pytest.LogCaptureFixture) -> None:
+    staging = make_commit(output, 2).paths.staging
+    os.mkdir(staging)
+    os.chown(staging, 1234, 1234)
+    clean_up_leftovers(str(output), NEXT, Settings())
+    assert os.path.isdir(staging)
+    assert KILLED in caplog.text
+
+
 def test_old_output_in_trash_of_killed_retraction_is_kept(run: Path, output: Path) -> None:
     old = stop_replacement_at("commit.replace.moved", output)
     move_to_trash(make_commit(output, 2).paths, PosixDisk())
