@@ -29,6 +29,7 @@ from jobrunner.protocol.client import (
     without_phases,
 )
 from jobrunner.protocol.values import WARNING_PREFIX, parse_priority
+from jobrunner.secret_masking import HIDDEN
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.reuse_counters import reuse_lines
 from jobrunner.storage.filesystem import open_input
@@ -289,7 +290,7 @@ def add_resume_note(error: BaseException, command: str = "") -> None:
 def _resume_note(command: str) -> str:
     if not command.startswith("jobrunner "):
         return "to reuse its finished tasks, run it again with resume=True"
-    if command.endswith("..."):
+    if command.endswith("...") or HIDDEN in command:  # If pasted, it would run with other arguments.
         return "to reuse its finished tasks, run it again with --resume"
     words = shlex.split(command)
     end = words.index("--") if "--" in words else len(words)

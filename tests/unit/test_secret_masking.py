@@ -1,7 +1,11 @@
 """Redaction of secrets from the parameters, command lines and errors that `status` displays."""
 
+import json
+from urllib.parse import quote, quote_plus
+
 import pytest
 
+from jobrunner.api.handle import add_resume_note
 from jobrunner.errors import SpecError
 from jobrunner.secret_masking import (
     COMMAND_CHARS_MAX,
@@ -58,6 +62,8 @@ def test_secret_looking_value_is_masked_regardless_of_name(value: str) -> None:
         ("https://store/x?sig=hunter2&day=1", "https://store/x?sig=***&day=1"),
         ('{"password": "hunter2 or so", "day": 1}', '{"password": "***", "day": 1}'),
         ("AccountName=a;AccountKey=hunter2==;B=1", "AccountName=a;AccountKey=***;B=1"),
+        ("postgres://ann:a/hunter2@db/sales", "postgres://ann:***@db/sales"),
+        ("https://hunter2@github.com/a", "https://***@github.com/a"),
         ("ERROR: password=hunter2", "ERROR: password=***"),
     ],
 )
@@ -117,6 +123,15 @@ def test_secrets_of_other_programs_are_masked(words: list[str]) -> None:
         ("Authorization: Bearer hunter2\nnext", "Authorization: ***\nnext"),
         (r'"{\"api_key\": \"hunter2\"}"', r'"{\"api_key\": \"***\"}"'),
         ('    connect(password="a \\" hunter2")', '    connect(password="***")'),
+        ("authorization: bearer hunter2 was refused", "authorization: *** was refused"),
+        ("Authorization: Custom hunter2\r\nnext", "Authorization: ***\r\nnext"),
+        ("Cookie: a=b; session=hunter2\nnext", "Cookie: ***\nnext"),
+        ("curl -H 'Cookie: a=b; session=hunter2' host", "curl -H 'Cookie: ***' host"),
+        ("password: str | None = 'hunter2'", "password: str | None = '***'"),
+        ("os.environ['DB_PASSWORD'] = 'hunter2'", "os.environ['DB_PASSWORD'] = '***'"),
+        ("DB_PASSWORD_PROD=hunter2 SECRET_KEY_BASE=hunter2", "DB_PASSWORD_PROD=*** SECRET_KEY_BASE=***"),
+        ("at postgres://ann:a/hunter2#1@db/x", "at postgres://ann:***@db/x"),
+        ("git+https://hunter2@github.com/a", "git+https://***@github.com/a"),
         ("Server=a;Pwd=hunter2;Database=b", "Server=a;Pwd=***;Database=b"),
         ("-----BEGIN PRIVATE KEY-----\nhunter2\n-----END", "***-----END"),
         ("denied for ghp_16C7e42F292c6912E7710c838347Ae178B4a.", "denied for ***."),
@@ -130,7 +145,9 @@ def test_free_text_loses_only_its_secrets_and_controls(text: str, shown: str) ->
 @pytest.mark.parametrize(
     "text",
     ["KeyError: 'day'", "    sorted(rows, key=len)", "    token = words.pop()", "    if token == 'a':",
-     "max_tokens=100",
+     "max_tokens=100", "TOKEN_FILE=/etc/token", "token_count=3", "http://host:8080/a@b", "http://[::1]:80/a@b",
+     "abfs://container@account/a", "    row['token'] = words.pop()", "    if row['token']: return",
+     "    token: str = words.pop()",
      "TokenError: EOF in multi-line statement", "key 'a': found 1, allowed: text", "--token-file /etc/token",
      "see https://example.com/a?page=2 for code=404", "j-06f0/map/1: 9e107d9d372bb6826bd81d3542a419d6"],
 )  # fmt: skip
@@ -139,8 +156,10 @@ def test_ordinary_errors_stay_readable(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "unit", ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,"]
-)
+    "unit",
+    ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,", "http://a", "Cookie:",
+     "a: str", "TOKEN_"],
+)  # fmt: skip
 def test_sanitizing_takes_linear_time(unit: str) -> None:
     """It runs on the leader's event loop. In quadratic time, these would exceed the timeout of the tests."""
     assert sanitize(unit * 300_000)
@@ -153,3 +172,53 @@ def test_error_of_the_python_api_escapes_controls() -> None:
 def test_known_secrets_are_masked_wherever_they_occur() -> None:
     values = secret_values({"db_password": "a\\hunter2", "key": "customer", "token": "1"}, {"PWD": "/home/ann"})
     assert mask_values("customer 1 in /home/ann: 'a\\\\hunter2'", values) == "customer 1 in /home/ann: '***'"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("password_prod", "swordfish"), ("token_prod", "swordfish"), ("secret_key_base", "swordfish"),
+     ("api_key_2", "swordfish"), ("signing_key", "swordfish"), ("dsn", "swordfish"), ("auth", "swordfish"),
+     ("key", "hunter22"), ("pin", "123456"), ("arg1", "9e107d9d372bb6826bd81d3542a419d6")],
+)  # fmt: skip
+def test_parameter_that_status_hides_is_masked_in_failures(name: str, value: str) -> None:
+    assert mask_value(name, value) == HIDDEN
+    assert mask_values(f"refused {value}.", secret_values({name: value})) == "refused ***."
+
+
+@pytest.mark.parametrize("name", ["source", "dsn"])
+@pytest.mark.parametrize(
+    "value",
+    ["postgres://ann:hunter%32@db/sales", "https://store/sales?sig=hunter2&token=other-one", "a=sales;pwd=hunter2",
+     '{"key": "customer_id", "auth": "hunter2", "table": "sales"}'],
+)  # fmt: skip
+def test_secret_part_of_parameter_is_masked_in_failures(name: str, value: str) -> None:
+    values = secret_values({name: value})
+    assert mask_values("sales, customer_id, hunter2", values) == "sales, customer_id, ***"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("key", "customer_id"), ("sort_key", "address_line_1"), ("keys", "customerId,ORDER_DATE"),
+     ("max_tokens", "100000"), ("tokenizer", "bert-base-uncased"), ("column", "hunter22")],
+)  # fmt: skip
+def test_plain_words_with_ambiguous_name_stay_in_failures(name: str, value: str) -> None:
+    assert secret_values({name: value}) == []
+
+
+@pytest.mark.parametrize("secret", ["hunter2!ä /+", "hunter2'ä", 'hunter2"\\ä\n'])
+def test_known_secrets_are_masked_when_quoted_or_escaped(secret: str) -> None:
+    values = secret_values({"password": secret})
+    for write in (str, repr, quote, quote_plus, json.dumps, lambda text: repr(text.encode())):
+        for text in (secret, f'"{secret}'):
+            assert "hunter2" not in mask_values(write(text), values)
+
+
+def test_variable_that_is_not_utf8_can_be_masked() -> None:
+    values = secret_values({}, {"DB_PASSWORD_PROD": "hunter2\udcff"})
+    assert mask_values("a hunter2\udcff", values) == "a ***"
+
+
+def test_command_with_masked_value_is_not_offered_for_pasting() -> None:
+    error = SpecError("failed")
+    add_resume_note(error, mask_command(["jobrunner", "run", "a.py", "--param", f"password={SECRET}"]))
+    assert error.__notes__ == ["to reuse its finished tasks, run it again with --resume"]
