@@ -138,8 +138,17 @@ def _numpy_kind(value: Any) -> str:
 
 
 def _widened(value: Any) -> Any:
-    """Convert a numpy number to Python's, and an array of numbers to its widest type. Return others unchanged."""
+    """Convert a numpy number to Python's, and an array of numbers to its widest type. Return others unchanged.
+
+    Raises TypeError for a container that cannot be added exactly.
+    """
     kind = _numpy_kind(value)
+    if not kind:
+        _refuse_inexact_container(value)
+    if kind == "O":
+        import numpy as np  # Already loaded, since the value has one of its types.
+
+        return np.frompyfunc(_widened, 1, 1)(value)
     if kind not in _WIDE_TYPES:
         return value
     if not value.ndim:
@@ -150,6 +159,20 @@ def _widened(value: Any) -> Any:
     if kind == "u" and (value > _INT64_MAX).any():
         return value.astype(object)
     return value.astype(wide_type)
+
+
+def _refuse_inexact_container(value: Any) -> None:
+    """Raise TypeError for another library's series, data frame or tensor, unless it holds only float64.
+
+    Each library has its own rules for conversion and overflow, and most let integers wrap around silently.
+    """
+    if not hasattr(value, "__array__"):
+        return
+    # The class is asked, because a data frame presents its columns as attributes.
+    dtypes = [value.dtype] if hasattr(type(value), "dtype") else getattr(value, "dtypes", ())
+    for dtype in dtypes:
+        if not str(dtype).lower().endswith("float64"):
+            raise TypeError(f"its sums of {dtype} could overflow or lose precision; convert it to a numpy array")
 
 
 def _added(left: Any, right: Any) -> Any:
@@ -166,14 +189,30 @@ def _added(left: Any, right: Any) -> Any:
         return total if total == total else _NAN
     if type(total) is Decimal:
         return _EXACT.add(left, right)
-    if _numpy_kind(total) == "i" and _has_wrapped(left, right, total):
+    kind = _numpy_kind(total)
+    if kind == "i" and _has_wrapped(left, right, total):
         return _exact_integers(left) + _exact_integers(right)
+    if kind == "m" and _has_duration_wrapped(left, right, total):
+        raise TypeError(f"the sum does not fit in {total.dtype}; use a coarser unit")
     return total
 
 
 def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
     """Return whether a sum of int64 arrays has overflowed, in which case its sign differs from both operands'."""
     return bool((((left ^ total) & (right ^ total)) < 0).any())
+
+
+def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
+    """Return whether a sum of timedelta64 has overflowed. A NaT operand is no overflow: it fails every comparison."""
+    for operand in (left, right):
+        if _numpy_kind(operand) == "m" and operand.dtype != total.dtype:  # The conversion of units can overflow, too.
+            restored = operand.astype(total.dtype).astype(operand.dtype)
+            if ((restored != operand) & (operand == operand)).any():
+                return True
+    zero = total.dtype.type(0, "ns").astype(total.dtype)
+    is_too_high = (left > zero) & (right > zero) & ~(total > zero)
+    is_too_low = (left < zero) & (right < zero) & ~(total < zero)
+    return bool((is_too_high | is_too_low).any())
 
 
 def _exact_integers(value: Any) -> Any:

@@ -14,6 +14,7 @@ from jobrunner.formats import tables
 from jobrunner.formats.outputs import BadOutput, StoredPart, writing
 from jobrunner.formats.registry import output_format
 from jobrunner.functions.keys import UnsupportedKey, encode_key, encode_keys
+from jobrunner.functions.reducers import BadValue
 from jobrunner.spec.plan_values import InputFile, OutputPlan
 from jobrunner.testing import run_inline
 
@@ -166,6 +167,7 @@ def test_named_tuple_round_trips_through_csv() -> None:
         ([np.array([2**24], "float32"), *[np.array([1], "float32")] * 5], [2.0**24 + 5]),
         ([np.array([1], "uint8")] * 5 + [2**70], [2**70 + 5]),
         ([np.float32(2**24), *[np.float32(1)] * 5], 2.0**24 + 5),
+        ([np.array([np.uint8(200), np.int64(2**62)], object)] * 6, [1200, 6 * 2**62]),
         ([np.float16(60_000)] * 6, 360_000.0),
         ([300, *[np.uint8(200)] * 5], 1300),
         ([2.0**24, *[np.float32(1)] * 5], 2.0**24 + 5),
@@ -183,3 +185,31 @@ def test_sum_and_mean_of_narrow_types_are_exact(values: list[Any], total: Any) -
     assert np.asarray(row["total"]).tolist() == total
     assert np.asarray(row["mean"]).tolist() == mean
     assert np.asarray(row["mean"]).dtype != object
+
+
+@pytest.mark.parametrize("library", ["pandas", "polars"])
+@pytest.mark.parametrize("reducer", [Sum(), Mean()])
+def test_containers_of_other_libraries_are_refused_unless_float64(library: str, reducer: Any) -> None:
+    module = pytest.importorskip(library)
+    narrow_type = "UInt8" if library == "pandas" else module.UInt8
+    series = module.Series([200], dtype=narrow_type)
+    for value in (series, series.to_frame(), module.DataFrame({"dtype": np.array([200], "uint8")})):
+        with pytest.raises(BadValue, match=f"(?s)of type {type(value).__name__} .*convert it to a numpy array"):
+            list(reducer("key", [value] * 6))
+    [(_, result)] = reducer("key", [module.DataFrame({"a": [200.0]})] * 6)
+    assert result["a"][0] == (1200 if reducer == Sum() else 200)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [[np.timedelta64(2**62, "ns")] * 2, [np.timedelta64(-(2**62), "ns")] * 3, [np.array([1, 2**62], "m8[s]")] * 4,
+     [np.timedelta64(300_000, "D"), np.timedelta64(1, "ns")]],
+)  # fmt: skip
+def test_sum_of_timedeltas_that_overflows_is_refused(values: list[Any]) -> None:
+    with pytest.raises(BadValue, match="does not fit in timedelta64"):
+        list(Sum()("key", values))
+
+
+def test_sum_of_timedeltas_keeps_nat_and_mixes_units() -> None:
+    [(_, total)] = Sum()("key", [np.array([1, -1, "NaT"], "m8[s]"), np.array([5, -5, 5], "m8[ms]")])
+    assert total.tolist() == [timedelta(milliseconds=1005), timedelta(milliseconds=-1005), None]
