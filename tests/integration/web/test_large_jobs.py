@@ -24,7 +24,7 @@ def test_large_job_queries_do_not_trigger_election(tmp_path: Path) -> None:
     apply(state, Kill(LARGE_JOB, "it is large enough"))
     state.move_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)
     settings = resolve_settings({})
-    about = BackupInfo("c", MemberId("m"), 100, 1, wall_ms(), True, 3, 0, 1, dump_toml(settings))
+    about = BackupInfo("c", MemberId("m"), 100, 1, wall_ms(), True, 3, 1, dump_toml(settings))
     restore_cluster(Backup(about, encode_state(state)), "file", tmp_path / "c", settings, workers=0, now_ms=wall_ms())
     with LocalCluster(workers=0, directory=tmp_path / "c") as cluster:
         before = cluster.client.cluster().epoch
