@@ -128,9 +128,10 @@ class TableLocation:
         if not self._directory.files(staging):
             self._directory.prune(staging)  # Unlike a cleanup, this cannot stop a job that is being submitted.
             return True
-        if not self._job(job).is_committed():
+        staged = self._job(job)
+        if not staged.is_committed():
             return False
-        self._job(job).clean_up()
+        staged.clean_up()
         return True
 
     def delete_lone_sentinel(self, job: JobId) -> None:
