@@ -244,6 +244,9 @@ class Attempts:
 
     def expect(self, owner: SlotOwner, count: int) -> list[Action]:
         """Start free slots for up to `count` expected maps, unless the owner already has a slot."""
+        if not self.session:
+            # The worker registers again only after all slots have exited, and nothing would stop a new one.
+            return []
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
         free = 0 if any(slot.owner == owner for slot in slots) else self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner) for _ in range(min(count, free))]

@@ -88,6 +88,13 @@ def test_prestarted_slots_run_first_attempts() -> None:
     assert worker.run(item) == [todo.RunAttempt(1, item)]
 
 
+def test_no_slot_is_prestarted_between_sessions() -> None:
+    """An import may finish after the session has expired. An idle slot would then block registration forever."""
+    worker = Worker()
+    worker.core.session_ended()
+    assert worker.core.expect(JOB, 2) == []
+
+
 def test_prestarting_slots_does_not_evict_other_jobs() -> None:
     """It is unknown when the expected attempts will arrive."""
     worker = Worker(slots=2)
