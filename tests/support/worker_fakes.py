@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.cluster.daemons import load_worker_web
+from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.errors import SessionEnded, Unavailable
 from jobrunner.formats.text import Text
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
@@ -361,7 +362,7 @@ def sealed_text(job: FakeJob, report: Ended) -> str:
     attempt = report.attempt
     stage = job.output.parent / f".{job.output.name}.jr-{job.id}"
     folder = f"{attempt.partition}-{attempt.attempt}-{report.token}"
-    return (stage / "attempts" / folder / file.file).read_text()
+    return (stage / "attempts" / folder / hidden_name(file.file)).read_text()
 
 
 def alive(pid: int) -> bool:
