@@ -25,7 +25,7 @@ OUTSIDE_PAGES = {
     ROOT / "CHANGELOG.md": "changelog.md",
     ROOT / "CONTRIBUTING.md": "contributing.md",
     ROOT / "tests/README.md": "tests.md",
-    ROOT / "tests/benchmarks/README.md": "benchmarks.md",
+    ROOT / "benchmarks/README.md": "benchmarks.md",
 }
 PARAMETER = re.compile(r"^([a-z_]+(?:, [a-z_]+)*): +", re.MULTILINE)
 CODE_OR_LINK = re.compile(

@@ -20,12 +20,11 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from jobrunner.api.async_client import AsyncClient
-    from jobrunner.api.client import Client
-    from jobrunner.api.definition import Input, Step
-    from jobrunner.api.handle import JobHandle, JobResult
     from jobrunner.api.job import Job
-    from jobrunner.api.locks import AsyncLock, Lock
+    from jobrunner.client.async_client import AsyncClient
+    from jobrunner.client.client import Client
+    from jobrunner.client.handle import JobHandle, JobResult
+    from jobrunner.client.locks import AsyncLock, Lock
     from jobrunner.commit.opening import open_output
     from jobrunner.commit.reader import Output
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
@@ -47,25 +46,26 @@ if TYPE_CHECKING:
         Unknown,
         UnknownJob,
     )
-    from jobrunner.formats.arrow_ipc import Arrow
-    from jobrunner.formats.avro import Avro
-    from jobrunner.formats.csv import Csv
-    from jobrunner.formats.fixed import Records
+    from jobrunner.formats.binary.fixed import Records
+    from jobrunner.formats.binary.sequence import SequenceFile
+    from jobrunner.formats.binary.warc import Warc
+    from jobrunner.formats.binary.whole_files import File, Files
     from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
-    from jobrunner.formats.jsonl import JsonLines
     from jobrunner.formats.lakehouse.formats import Delta, Iceberg
-    from jobrunner.formats.orc import Orc
     from jobrunner.formats.outputs import OutputFormat, RecordWriter, RowWriter
-    from jobrunner.formats.parquet import Parquet
-    from jobrunner.formats.sequence import SequenceFile
-    from jobrunner.formats.text import Text
-    from jobrunner.formats.warc import Warc
-    from jobrunner.formats.whole_files import File, Files
+    from jobrunner.formats.tabular.arrow_ipc import Arrow
+    from jobrunner.formats.tabular.avro import Avro
+    from jobrunner.formats.tabular.orc import Orc
+    from jobrunner.formats.tabular.parquet import Parquet
+    from jobrunner.formats.textual.csv import Csv
+    from jobrunner.formats.textual.jsonl import JsonLines
+    from jobrunner.formats.textual.text import Text
     from jobrunner.functions.context import counter, named_output, param, task
     from jobrunner.functions.decorators import batch, whole_split
     from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
     from jobrunner.functions.total_order import TotalOrder
-    from jobrunner.words import count_words, split_words
+    from jobrunner.graph.definition import Input, Step
+    from jobrunner.shuffle.kernels.words import count_words, split_words
 
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
@@ -82,12 +82,12 @@ __all__ = [
 ]  # fmt: skip
 
 _HOMES = {
-    "jobrunner.api.async_client": ("AsyncClient",),
-    "jobrunner.api.client": ("Client",),
-    "jobrunner.api.handle": ("JobHandle", "JobResult"),
-    "jobrunner.api.definition": ("Input", "Step"),
+    "jobrunner.client.async_client": ("AsyncClient",),
+    "jobrunner.client.client": ("Client",),
+    "jobrunner.client.handle": ("JobHandle", "JobResult"),
+    "jobrunner.graph.definition": ("Input", "Step"),
     "jobrunner.api.job": ("Job",),
-    "jobrunner.api.locks": ("AsyncLock", "Lock"),
+    "jobrunner.client.locks": ("AsyncLock", "Lock"),
     "jobrunner.commit.opening": ("open_output",),
     "jobrunner.commit.reader": ("Output",),
     "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),
@@ -103,24 +103,24 @@ _HOMES = {
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Sum", "TopK",
     ),
     "jobrunner.functions.total_order": ("TotalOrder",),
-    "jobrunner.formats.arrow_ipc": ("Arrow",),
-    "jobrunner.formats.avro": ("Avro",),
-    "jobrunner.formats.csv": ("Csv",),
-    "jobrunner.formats.fixed": ("Records",),
+    "jobrunner.formats.tabular.arrow_ipc": ("Arrow",),
+    "jobrunner.formats.tabular.avro": ("Avro",),
+    "jobrunner.formats.textual.csv": ("Csv",),
+    "jobrunner.formats.binary.fixed": ("Records",),
     "jobrunner.formats.inputs": (
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),
-    "jobrunner.formats.jsonl": ("JsonLines",),
+    "jobrunner.formats.textual.jsonl": ("JsonLines",),
     "jobrunner.formats.lakehouse.formats": ("Delta", "Iceberg"),
-    "jobrunner.formats.orc": ("Orc",),
+    "jobrunner.formats.tabular.orc": ("Orc",),
     "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
-    "jobrunner.formats.parquet": ("Parquet",),
-    "jobrunner.formats.sequence": ("SequenceFile",),
-    "jobrunner.formats.text": ("Text",),
-    "jobrunner.formats.warc": ("Warc",),
-    "jobrunner.formats.whole_files": ("File", "Files"),
+    "jobrunner.formats.tabular.parquet": ("Parquet",),
+    "jobrunner.formats.binary.sequence": ("SequenceFile",),
+    "jobrunner.formats.textual.text": ("Text",),
+    "jobrunner.formats.binary.warc": ("Warc",),
+    "jobrunner.formats.binary.whole_files": ("File", "Files"),
     "jobrunner.functions.context": ("counter", "named_output", "param", "task"),
-    "jobrunner.words": ("count_words", "split_words"),
+    "jobrunner.shuffle.kernels.words": ("count_words", "split_words"),
 }  # fmt: skip
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -27,7 +27,7 @@ Errors carry fields. An error is sent to another process as its class name and f
 
 from typing import Any, ClassVar
 
-from jobrunner.terminal import escape_controls
+from jobrunner.encoding.terminal import escape_controls
 
 RESTART_STATUS = 75  # Exit status of a worker that must be restarted.
 

@@ -20,15 +20,15 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.definition import Input, Step, label_of, reduce_node
 from jobrunner.api.job import Job
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import output_format
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import combiner_of, forward
+from jobrunner.graph.definition import Input, Step, label_of, reduce_node
+from jobrunner.protocol.run_options import Urls
 from jobrunner.protocol.values import MAIN_OUTPUT
-from jobrunner.run_options import Urls
-from jobrunner.runtime.repartition import ForwardRows
+from jobrunner.shuffle.repartition import ForwardRows
 from jobrunner.spec.job import StageNode
 
 _OF_REDUCE = ("reduce", "combine", "partition", "sort_values")

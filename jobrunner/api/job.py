@@ -3,11 +3,11 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Unpack
 
-from jobrunner.api.definition import JobDefinition
-from jobrunner.run_options import RunOptions, takes_options
+from jobrunner.graph.definition import JobDefinition
+from jobrunner.protocol.run_options import RunOptions, takes_options
 
 if TYPE_CHECKING:
-    from jobrunner.api.handle import JobResult
+    from jobrunner.client.handle import JobResult
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,6 +71,6 @@ class Job(JobDefinition):
         Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
         Unavailable or Unknown if no master responded in time. After Unknown, rerun with the same `job_id`.
         """
-        from jobrunner.api.run import run_job  # Workers import Job too, and do not need the client.
+        from jobrunner.launch.run import run_job  # Workers import Job too, and do not need the client.
 
         return run_job(self, options)

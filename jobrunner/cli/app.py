@@ -8,10 +8,10 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from jobrunner.cli.stdio import redirect_to_devnull
+from jobrunner.cli.output.stdio import redirect_to_devnull
 from jobrunner.errors import INTERRUPTED, JobrunnerError, SpecError
-from jobrunner.files import name_in_errors
-from jobrunner.gc_pause import gc_paused
+from jobrunner.system.files import name_in_errors
+from jobrunner.system.gc_pause import gc_paused
 
 _HELP = (
     "Run map/reduce jobs in Python. Output is complete and written exactly once, even if machines fail.\n\n"
@@ -166,7 +166,7 @@ def make_app(only: str = "") -> typer.Typer:
     app.callback()(_options)
     for name in (only,) if only else _COMMANDS:
         module, _, attribute = _COMMANDS[name].partition(".")
-        command = getattr(import_module(f"jobrunner.cli.{module}"), attribute)
+        command = getattr(import_module(f"jobrunner.cli.commands.{module}"), attribute)
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         else:

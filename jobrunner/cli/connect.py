@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
-from jobrunner.api.cluster_connection import HOME, TOKEN_FILE, read_token
+from jobrunner.client.cluster_connection import HOME, TOKEN_FILE, read_token
 from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, JobId, TaskId, parse_path
 from jobrunner.rpc.tls import client_context
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
-    from jobrunner.api.client import Client
+    from jobrunner.client.client import Client
     from jobrunner.rpc.tls import Certificates
 
 
@@ -53,7 +53,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 
 def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
     """Locate the cluster. Raises SpecError if the cluster or its token is not found."""
-    from jobrunner.api.client import parse_addresses
+    from jobrunner.client.client import parse_addresses
 
     environ = os.environ if environ is None else environ
     directory = where.directory
@@ -84,7 +84,7 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
 
 def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> "Client":
     """Return a client for the cluster, with its `client_settings`."""
-    from jobrunner.api.client import Client
+    from jobrunner.client.client import Client
 
     located = locate(where)
     settings = client_settings(where, config=config, sets=sets)

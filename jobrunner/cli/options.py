@@ -10,7 +10,7 @@ import typer
 
 from jobrunner.cli.connect import ClusterOptions
 from jobrunner.errors import SpecError
-from jobrunner.run_options import Option, declared, flag_of, is_required
+from jobrunner.protocol.run_options import Option, declared, flag_of, is_required
 
 Command = Callable[..., None]
 

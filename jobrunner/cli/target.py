@@ -13,9 +13,9 @@ from types import ModuleType
 import msgspec
 
 from jobrunner.api.job import Job
-from jobrunner.api.shipping.local_modules import add_job_file
-from jobrunner.cli.stdio import users_own_output
+from jobrunner.cli.output.stdio import users_own_output
 from jobrunner.errors import SpecError
+from jobrunner.shipping.packing.local_modules import add_job_file
 
 DEFAULT_NAME = "job"
 _ALLOWED = "path/to/file.py, path/to/file.py:name or package.module:name"

@@ -24,7 +24,7 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.host import is_loopback
+from jobrunner.protocol.host import is_loopback
 from jobrunner.rpc.address import ip_of, parse_host_port, split_address
 from jobrunner.spec.settings import Settings
 

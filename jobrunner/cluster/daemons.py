@@ -24,20 +24,20 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
-from jobrunner.gc_pause import gc_paused
-from jobrunner.hash_seed import has_hash_seed
-from jobrunner.host import ui_address
 from jobrunner.ids import MemberId
-from jobrunner.own_directory import check_own_directory, run_in_own_directory
-from jobrunner.secret_masking import sanitize
+from jobrunner.protocol.host import ui_address
+from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.spec.load import override_section
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import read_settings
+from jobrunner.system.gc_pause import gc_paused
+from jobrunner.system.hash_seed import has_hash_seed
+from jobrunner.system.own_directory import check_own_directory, run_in_own_directory
 
 if TYPE_CHECKING:
     from jobrunner.master.config import MasterConfig
-    from jobrunner.web.on_master import MasterWebHandler
-    from jobrunner.web.on_worker import WorkerWebHandler
+    from jobrunner.web.servers.on_master import MasterWebHandler
+    from jobrunner.web.servers.on_worker import WorkerWebHandler
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
 T = TypeVar("T")
@@ -61,20 +61,20 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, on uvloop if it is installed."""
     import asyncio
 
-    from jobrunner.event_loop import new_event_loop
+    from jobrunner.system.event_loop import new_event_loop
 
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
 
 
 def load_master_web() -> "type[MasterWebHandler]":
-    from jobrunner.web.on_master import MasterWebHandler
+    from jobrunner.web.servers.on_master import MasterWebHandler
 
     return MasterWebHandler
 
 
 def load_worker_web() -> "type[WorkerWebHandler]":
-    from jobrunner.web.on_worker import WorkerWebHandler
+    from jobrunner.web.servers.on_worker import WorkerWebHandler
 
     return WorkerWebHandler
 

@@ -27,16 +27,16 @@ from jobrunner.consensus.core.quorums import Quorums, quorums_of
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.files import write_atomically
-from jobrunner.host import default_slots, is_loopback, ui_address
 from jobrunner.ids import MemberId
 from jobrunner.master.config import check_new_group, check_same_rules
-from jobrunner.ownership import other_writers
+from jobrunner.protocol.host import default_slots, is_loopback, ui_address
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml, read_settings
-from jobrunner.system import process_alive, process_started
+from jobrunner.system.files import write_atomically
+from jobrunner.system.ownership import other_writers
+from jobrunner.system.portable import process_alive, process_started
 
 CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml"
 SEEDS_FILE = "seeds"

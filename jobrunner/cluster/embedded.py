@@ -32,7 +32,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner import system
 from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.run_directory import (
     PREFIX,
@@ -44,11 +43,12 @@ from jobrunner.cluster.run_directory import (
     save_finished,
 )
 from jobrunner.errors import JobrunnerError, Unavailable
-from jobrunner.gc_pause import gc_paused
 from jobrunner.ids import JobId
 from jobrunner.resume.retention import cache_store, expire
 from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings import ResumeSection, Settings
+from jobrunner.system import portable
+from jobrunner.system.gc_pause import gc_paused
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir
@@ -199,16 +199,16 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
-    from jobrunner.runtime.loading.importing import refuse_during_import
+    from jobrunner.shipping.loading.importing import refuse_during_import
     from jobrunner.worker.process.forkserver import start_fork_server
     from jobrunner.worker.process.processes import run_child
 
     refuse_during_import()
-    if system.can_fork() and forks_tasks:
+    if portable.can_fork() and forks_tasks:
         with gc_paused():
             _import_for_all()
     fork_server = start_fork_server(one_job=True, may_fork=forks_tasks)
-    if system.can_fork():
+    if portable.can_fork():
         with gc_paused():
             _import_for_all()
             _import_for_rpc()
@@ -216,7 +216,7 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
                 _import_for_daemons()
     ours, theirs = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks))
-    pid = system.start_process(main, close=[ours])
+    pid = portable.start_process(main, close=[ours])
     theirs.close()
     fork_server.close()
     os.set_inheritable(ours.fileno(), False)
@@ -322,7 +322,7 @@ class _Supervisor:
     def _fork(self, child: _Child) -> None:
         from jobrunner.worker.process.processes import run_child
 
-        die_with_parent = system.parent_death_hook()
+        die_with_parent = portable.parent_death_hook()
         pid = os.fork()
         if pid == 0:
 
@@ -429,7 +429,7 @@ def _import_for_all() -> None:
     """Import the modules shared by the fork server and the other processes. None imports numpy or Arrow."""
     import jobrunner.commit.registry
     import jobrunner.functions.reducers
-    import jobrunner.planner.code_bundle
+    import jobrunner.shipping.bundle
     import jobrunner.worker.core.attempts
     import jobrunner.worker.directory  # noqa: F401
 

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.clock import rfc3339
 from jobrunner.cluster.directory import (
     CLUSTER_FILE,
     SETTINGS_FILE,
@@ -28,14 +27,15 @@ from jobrunner.cluster.directory import (
     locked,
 )
 from jobrunner.cluster.run_directory import mark_kept
-from jobrunner.discovery import connect_masters
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
-from jobrunner.hash_seed import environment_with_hash_seed
 from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.protocol.discovery import connect_masters
 from jobrunner.rpc.client import MasterClient
-from jobrunner.runtime.loading.importing import refuse_during_import
+from jobrunner.shipping.loading.importing import refuse_during_import
 from jobrunner.spec.settings import Settings
-from jobrunner.system import process_started
+from jobrunner.system.clock import rfc3339
+from jobrunner.system.hash_seed import environment_with_hash_seed
+from jobrunner.system.portable import process_started
 
 _POLL_S = 0.05
 _DOWN_S = 10.0  # Grace period between SIGTERM and SIGKILL.

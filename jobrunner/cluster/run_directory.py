@@ -23,14 +23,14 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.errors import JobrunnerError
-from jobrunner.files import write_atomically
-from jobrunner.host import same_pid_space, this_host
 from jobrunner.ids import JobId
+from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.protocol.values import HostInfo
 from jobrunner.resume.retention import FINISHED, cache_store, create_cache, move_to_cache, prune
 from jobrunner.spec.settings import ResumeSection
 from jobrunner.storage.urls import is_local
-from jobrunner.system import process_alive
+from jobrunner.system.files import write_atomically
+from jobrunner.system.portable import process_alive
 
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from jobrunner.checksum import crc32
+from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner

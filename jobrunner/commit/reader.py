@@ -16,14 +16,14 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from jobrunner.checksum import crc32
 from jobrunner.commit.directory.paths import SUCCESS, directories_of
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.lines import split_lines
 from jobrunner.formats.outputs import OutputFormat, StoredPart
 from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
+from jobrunner.formats.textual.lines import split_lines
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.spec.plan_values import InputFile

@@ -20,9 +20,9 @@ from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store
 from jobrunner.commit.object_store.staging import inspect_store_output, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
-from jobrunner.ownership import other_owner
 from jobrunner.storage.object_store import ManifestStore, ObjectStore, Staged
 from jobrunner.storage.urls import local_path, shown_url
+from jobrunner.system.ownership import other_owner
 
 _RETRY = RetryPolicy(tries_max=10, retry_ms=500)
 

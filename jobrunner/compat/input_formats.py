@@ -24,11 +24,11 @@ from jobrunner.compat.lines import (
     with_newlines,
 )
 from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.binary.sequence import SequenceFile, read_header
 from jobrunner.formats.encoding import HEAD_BYTES, recognise
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, SeekingFormat
 from jobrunner.formats.lazy import arrow, np, pa
-from jobrunner.formats.lines import BatchReader, LineFormat
-from jobrunner.formats.sequence import SequenceFile, read_header
+from jobrunner.formats.textual.lines import BatchReader, LineFormat
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly, read_head
 from jobrunner.storage.urls import shown_url

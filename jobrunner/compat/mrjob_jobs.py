@@ -20,7 +20,6 @@ from mrjob.options import _RUNNER_OPTS
 from mrjob.runner import MRJobRunner
 
 from jobrunner.api.job import Job
-from jobrunner.api.shipping.local_modules import find_modules
 from jobrunner.compat import steps
 from jobrunner.compat.input_formats import UnreadFiles
 from jobrunner.compat.mrjob_tasks import Function, Script
@@ -30,7 +29,8 @@ from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, c
 from jobrunner.compat.workspace import Filter
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.runtime.loading.fingerprint import nested_code
+from jobrunner.shipping.loading.fingerprint import nested_code
+from jobrunner.shipping.packing.local_modules import find_modules
 
 logger = logging.getLogger(__name__)
 # mrjob warns about this even if there is no mrjob.conf at all.

@@ -18,11 +18,11 @@ from typing import IO, cast
 
 import msgspec
 
-from jobrunner import system
 from jobrunner.compat.lines import whole_lines, with_newlines
 from jobrunner.compat.workspace import Workspace
 from jobrunner.errors import TaskError
-from jobrunner.secret_masking import mask_command
+from jobrunner.protocol.secret_masking import mask_command
+from jobrunner.system import portable
 
 _READ_BYTES = 1 << 20
 _BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_Run._pace` sleeps.
@@ -78,7 +78,7 @@ class _Run:
             os.set_blocking(pipe.fileno(), False)
             self._selector.register(pipe, selectors.EVENT_WRITE if pipe is pipes[0] else selectors.EVENT_READ)
         self._stdin, self._stdout, _ = pipes
-        self._capacity = min(system.enlarge_pipe(pipe.fileno()) for pipe in pipes)
+        self._capacity = min(portable.enlarge_pipe(pipe.fileno()) for pipe in pipes)
 
     def _start(self) -> "subprocess.Popen[bytes]":
         workspace, (name, *arguments) = self._workspace, self._program.arguments
@@ -90,7 +90,7 @@ class _Run:
             path = next(filter(None, searched), path)
 
         def start(*command: str) -> "subprocess.Popen[bytes]":
-            pipe, hook = subprocess.PIPE, system.parent_death_hook()
+            pipe, hook = subprocess.PIPE, portable.parent_death_hook()
             return subprocess.Popen(
                 command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe, cwd=workspace.directory, env=environment,
                 process_group=0, preexec_fn=hook,  # noqa: PLW1509 - the hook takes no locks
@@ -177,7 +177,7 @@ class _Run:
 
     def _has_ended(self) -> bool:
         self._is_gone = self._is_gone or (
-            self._process.poll() is not None and not system.group_alive(self._process.pid)
+            self._process.poll() is not None and not portable.group_alive(self._process.pid)
         )
         return self._is_gone
 

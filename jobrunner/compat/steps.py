@@ -19,8 +19,8 @@ from jobrunner.compat.properties import Properties
 from jobrunner.compat.tasks import Combiner, Output, Pipeline, Shuffle, next_step
 from jobrunner.compat.workspace import Filter, TaskSetup
 from jobrunner.errors import SpecError
+from jobrunner.formats.binary.sequence import CODECS, SequenceFile
 from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.formats.sequence import CODECS, SequenceFile
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 

@@ -25,7 +25,6 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from jobrunner.clock import Clock, DurationCounts
 from jobrunner.consensus.core.engine import Engine, members_of, status_of
 from jobrunner.consensus.core.interfaces import (
     ConsensusSettings,
@@ -46,6 +45,7 @@ from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import Store
 from jobrunner.errors import JobrunnerError, NotLeader, Unavailable, Unknown
 from jobrunner.ids import MemberId
+from jobrunner.system.clock import Clock, DurationCounts
 
 # --- pending proposals, reads and leadership transfers ---------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict, replace
 
-from jobrunner.api.definition import Input
 from jobrunner.api.graph import GraphBuilder
 from jobrunner.api.job import Job
 from jobrunner.dataset.columnar import ColumnarProject
@@ -41,12 +40,13 @@ from jobrunner.dataset.operators import (
     Ungroup,
 )
 from jobrunner.dataset.plan import Call, Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
-from jobrunner.formats.columnar import ColumnFormat
-from jobrunner.formats.items import Items
 from jobrunner.formats.registry import input_format
+from jobrunner.formats.tabular.columnar import ColumnFormat
+from jobrunner.formats.values.items import Items
 from jobrunner.functions.decorators import Stream, user_functions
 from jobrunner.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
+from jobrunner.graph.definition import Input
 from jobrunner.protocol.client import EDGES_MAX
 
 _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overlo
 
 from msgspec.structs import replace
 
-from jobrunner.api.definition import check_call_limits
 from jobrunner.api.job import Job
 from jobrunner.dataset import results
 from jobrunner.dataset.grouping import (
@@ -27,19 +26,20 @@ from jobrunner.dataset.loop_variables import note_variables
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Ungroup
 from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Shuffle, called
 from jobrunner.errors import SpecError
-from jobrunner.formats.csv import Csv
-from jobrunner.formats.jsonl import JsonLines
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.parquet import Parquet
+from jobrunner.formats.tabular.parquet import Parquet
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Sum
-from jobrunner.run_options import CollectOptions, WriteOptions, takes_options
+from jobrunner.graph.definition import check_call_limits
+from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from jobrunner.api.handle import JobResult
+    from jobrunner.client.handle import JobResult
 
 T = TypeVar("T", covariant=True)
 U = TypeVar("U")

@@ -10,26 +10,26 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from jobrunner.api.definition import Input
-from jobrunner.api.pipes import pipe_name
 from jobrunner.dataset.grouping import ByOrder, ByValue, FinishAggregation
 from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Filter
 from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
 from jobrunner.errors import JobrunnerError
-from jobrunner.formats.csv import Csv
 from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.formats.items import Items
-from jobrunner.formats.jsonl import JsonLines
 from jobrunner.formats.lazy import pq
-from jobrunner.formats.lines import LineFormat
-from jobrunner.formats.parquet import Parquet
-from jobrunner.run_options import parse_urls
-from jobrunner.runtime.loading.importing import is_importing
+from jobrunner.formats.tabular.parquet import Parquet
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.jsonl import JsonLines
+from jobrunner.formats.textual.lines import LineFormat
+from jobrunner.formats.values.items import Items
+from jobrunner.graph.definition import Input
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.shipping.loading.importing import is_importing
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import read_head
 from jobrunner.storage.partition_columns import file_columns
 from jobrunner.storage.urls import compression_of, is_local, local_path
+from jobrunner.submission.pipes import pipe_name
 
 BROADCAST_BYTES_MAX, BROADCAST_RECORDS_MAX = 10 << 20, 200_000  # A larger side is broadcast only on request.
 _HEAD_BYTES = 1 << 16

@@ -48,7 +48,7 @@ def check_loop_variables(functions: Iterable[object]) -> None:
 
 def _variables(function: FunctionType) -> dict[str, Any]:
     """Return the values of the variables that a function shares with the code that defined it."""
-    from jobrunner.runtime.loading.fingerprint import global_names
+    from jobrunner.shipping.loading.fingerprint import global_names
 
     code, values = function.__code__, {}
     if "<locals>" not in code.co_qualname:

@@ -24,7 +24,7 @@ from jobrunner.errors import Fatal
 from jobrunner.formats.inputs import rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
 from jobrunner.formats.outputs import RowBatch
-from jobrunner.formats.text import WHOLE_LINE
+from jobrunner.formats.textual.text import WHOLE_LINE
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Stream
 from jobrunner.functions.rate_limit import CallLimits

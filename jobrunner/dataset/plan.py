@@ -5,9 +5,9 @@ import sys
 
 import msgspec
 
-from jobrunner.api.definition import Input
 from jobrunner.dataset.joins import JoinSpec
 from jobrunner.dataset.operators import Operator
+from jobrunner.graph.definition import Input
 
 
 class Call(msgspec.Struct, frozen=True):

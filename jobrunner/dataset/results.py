@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
-from jobrunner.api.exclusive import exclusive
 from jobrunner.api.job import Job
 from jobrunner.dataset.compiler import compile_job
 from jobrunner.dataset.estimates import local_files
@@ -22,13 +21,21 @@ from jobrunner.dataset.plan import Node, topological
 from jobrunner.errors import SpecError, TaskError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
-from jobrunner.formats.text import Lines, Text
+from jobrunner.formats.textual.text import Lines, Text
 from jobrunner.protocol.client import NO_ACCESS_ERROR
-from jobrunner.run_options import CollectOptions, TaskOptions, WriteOptions, check_names, declared, select_options
+from jobrunner.protocol.run_options import (
+    CollectOptions,
+    TaskOptions,
+    WriteOptions,
+    check_names,
+    declared,
+    select_options,
+)
 from jobrunner.spec.stage_counters import stage_totals
+from jobrunner.submission.exclusive import exclusive
 
 if TYPE_CHECKING:
-    from jobrunner.api.handle import JobResult
+    from jobrunner.client.handle import JobResult
 
 PREVIEW_ROWS, PREVIEW_INPUT_RECORDS = 10, 1_000
 _UNSHARED = (
@@ -106,9 +113,9 @@ class Runs:
 @exclusive()
 def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
-    from jobrunner.api.shipping.pickling import snapshot_of
     from jobrunner.functions.pickling import load_rows, order_classes, register_classes
-    from jobrunner.planner.code_bundle import MAIN_ALIAS
+    from jobrunner.shipping.bundle import MAIN_ALIAS
+    from jobrunner.shipping.packing.pickling import snapshot_of
 
     if not lines:
         return []
@@ -143,7 +150,7 @@ def summary(node: Node) -> str:
 
 def preview_html(node: Node) -> str:
     """Compute the records of a node from the start of each source, in this process, and return them as a table."""
-    from jobrunner.api.notebook import table_html
+    from jobrunner.client.notebook import table_html
 
     records = Runs(node).collect(node, {"inline": True, "limit": PREVIEW_INPUT_RECORDS, "slots": 1})
     rows = [{"record": record} if (row := as_row(record)) is None else row for record in records]

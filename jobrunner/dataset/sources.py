@@ -6,18 +6,18 @@
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-from jobrunner.api.definition import Input
 from jobrunner.dataset.dataset import Dataset, Row
 from jobrunner.dataset.plan import Read, called
 from jobrunner.errors import SpecError
-from jobrunner.formats.csv import Csv
+from jobrunner.formats.binary.whole_files import File, Files
 from jobrunner.formats.inputs import InputFormat
-from jobrunner.formats.jsonl import JsonLines
-from jobrunner.formats.parquet import Parquet
 from jobrunner.formats.registry import input_format
-from jobrunner.formats.text import Text
-from jobrunner.formats.whole_files import File, Files
-from jobrunner.run_options import Urls, parse_urls
+from jobrunner.formats.tabular.parquet import Parquet
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.jsonl import JsonLines
+from jobrunner.formats.textual.text import Text
+from jobrunner.graph.definition import Input
+from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.spec.setting_keys import nearest
 from jobrunner.storage.urls import shown_url
 

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.errors import Fatal
 from jobrunner.formats.encoding import escape_surrogates, open_text
-from jobrunner.formats.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
+from jobrunner.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import BAD_RECORDS, KEPT
 from jobrunner.spec.plan_values import BadRecordPolicy, InputPlan

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import pyarrow.csv as pa_csv
     import pyarrow.parquet as pq
 
-    from jobrunner import arrow
+    from jobrunner.encoding import arrow
     from jobrunner.formats.values import batches as value_batches
     from jobrunner.formats.values import object_reuse
     from jobrunner.formats.values import rows as row_values
@@ -43,7 +43,7 @@ else:
     pc = _LazyModule("pyarrow.compute")
     pa_csv = _LazyModule("pyarrow.csv")
     pq = _LazyModule("pyarrow.parquet")
-    arrow = _LazyModule("jobrunner.arrow")
+    arrow = _LazyModule("jobrunner.encoding.arrow")
     value_batches = _LazyModule("jobrunner.formats.values.batches")
     object_reuse = _LazyModule("jobrunner.formats.values.object_reuse")
     row_values = _LazyModule("jobrunner.formats.values.rows")

@@ -7,7 +7,7 @@ from typing import Any, cast
 import msgspec
 
 from jobrunner.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
-from jobrunner.formats.lines import BatchReader, count_lines
+from jobrunner.formats.textual.lines import BatchReader, count_lines
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 

@@ -22,7 +22,7 @@ from jobrunner.errors import SpecError, TaskError
 from jobrunner.extras import Extra
 from jobrunner.formats.inputs import FileInputFormat, read_whole, rows_of
 from jobrunner.formats.lazy import compression, object_reuse, pa
-from jobrunner.formats.spool import Workspace
+from jobrunner.formats.values.spool import Workspace
 from jobrunner.spec.plan_values import InputFile, OutputPlan
 from jobrunner.storage.partition_columns import check_partition_names
 from jobrunner.storage.urls import compression_of, shown_url

@@ -18,12 +18,12 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from jobrunner.big_integers import MSGPACK_INTEGERS
+from jobrunner.encoding.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
-from jobrunner.files import make_directories
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.spec.params import MISSING, TASK_NUMBER, Params, TaskParams, asked
 from jobrunner.spec.stage_counters import refutation_counter, suspicion_counter
+from jobrunner.system.files import make_directories
 
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.

@@ -37,7 +37,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import NoPythonValue, binary_column, binary_scalar, from_numpy, number_column
+from jobrunner.encoding.arrow import NoPythonValue, binary_column, binary_scalar, from_numpy, number_column
 from jobrunner.errors import TaskError
 
 DECODABLE = frozenset({NoneType, int, str, bytes})

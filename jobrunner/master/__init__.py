@@ -18,7 +18,7 @@ The leader reconciles the state with worker reports by proposing commands and se
 at any time, so anything durable goes through the log.
 
 A tick visits only workers that have changed, so the cost per task is independent of cluster size. The bottlenecks are
-the leader's single CPU and then snapshot size (see tests/benchmarks/masters.md).
+the leader's single CPU and then snapshot size (see benchmarks/masters.md).
 
 The masters must not depend on user code, file contents or Arrow.
 """

@@ -8,11 +8,11 @@ import uuid
 import msgspec
 
 import jobrunner
-from jobrunner.clock import rfc3339
 from jobrunner.ids import job_number
 from jobrunner.notifications.outbox import Notification
 from jobrunner.protocol.client import JobStatus
 from jobrunner.storage.urls import is_local
+from jobrunner.system.clock import rfc3339
 
 _SPEC = "https://openlineage.io/spec"
 PRODUCER = f"urn:jobrunner:{jobrunner.__version__}"

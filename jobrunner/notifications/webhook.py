@@ -7,11 +7,11 @@ import hmac
 
 import msgspec
 
-from jobrunner.clock import rfc3339
 from jobrunner.errors import SpecError
 from jobrunner.notifications.outbox import Notification
 from jobrunner.protocol.client import JobError, JobStatus
 from jobrunner.protocol.views import JobView, job_view
+from jobrunner.system.clock import rfc3339
 
 BYTES_MAX = 20_000  # The payload limit that the standard recommends.
 _PREFIX = "whsec_"

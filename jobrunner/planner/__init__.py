@@ -3,7 +3,6 @@
     JobSpec ─┐
     Listing ─┼─► build.py ─► JobPlan (plan.py; a blob for workers) and SubmitJob (for the masters)
     Settings ┘
-    functions ─► code_bundle.py ─► Bundle (a blob that only workers open)
 
     one step        map ─► reduce ─► output
     several steps   1-map ─► 1-reduce ─► 2-map ─► 2-reduce ─► output

@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, manifest_entry, output_format
-from jobrunner.formats.text import HadoopText, Lines, Text
+from jobrunner.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.protocol.client import (

@@ -5,11 +5,11 @@ All requests are idempotent.
 
 import msgspec
 
-from jobrunner.clock import rfc3339
 from jobrunner.protocol.client import ClusterEventLog, ClusterInfo, ConsensusInfo
 from jobrunner.protocol.locks import LockInfo, LockList, LockOwner
 from jobrunner.protocol.values import Message, Value
 from jobrunner.protocol.views import Time, View
+from jobrunner.system.clock import rfc3339
 
 
 class GetSlots(Message, frozen=True):

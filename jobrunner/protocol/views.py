@@ -13,7 +13,6 @@ from typing import Annotated
 
 import msgspec
 
-from jobrunner.clock import rfc3339
 from jobrunner.ids import JobId, RecordPosition, StageName
 from jobrunner.protocol.client import (
     NO_TASK,
@@ -36,6 +35,7 @@ from jobrunner.protocol.values import JobSkew, Message, Priority, ResourceReques
 from jobrunner.protocol.worker import Winner
 from jobrunner.spec.reuse_counters import reused_counter
 from jobrunner.spec.stage_counters import stage_totals
+from jobrunner.system.clock import rfc3339
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
 

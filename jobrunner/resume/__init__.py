@@ -13,7 +13,7 @@ A run and the runs that resume it form a lineage, which is one directory in each
 
 `records` defines the journals, `stores` reads and writes them, `signing` has the key of a checkpoint, `matching`
 decides what a run may reuse, and `retention` deletes work.
-Attempts use `runtime/finished_work.py`, and submitters `api/resume.py`.
+Submitters use them through `submitter/`, and attempts through `task/`.
 
 This package runs no user code and never decodes rows.
 """

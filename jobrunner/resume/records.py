@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.checksum import crc32
+from jobrunner.encoding.checksum import crc32
 from jobrunner.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.spec.plan_values import EarlierCode, InputFile

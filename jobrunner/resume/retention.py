@@ -12,11 +12,11 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.files import remove_tree
-from jobrunner.ownership import other_writers
 from jobrunner.resume.records import JOURNAL
 from jobrunner.resume.stores import DirectoryStore
 from jobrunner.spec.settings import ResumeSection
+from jobrunner.system.files import remove_tree
+from jobrunner.system.ownership import other_writers
 
 FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
 

@@ -14,10 +14,10 @@ import secrets
 import tempfile
 
 from jobrunner.errors import SpecError
-from jobrunner.ownership import other_writers, other_writers_along
 from jobrunner.resume.stores import checkpoint_store
 from jobrunner.spec.settings import ResumeSection
 from jobrunner.storage.urls import is_local
+from jobrunner.system.ownership import other_writers, other_writers_along
 
 logger = logging.getLogger(__name__)
 

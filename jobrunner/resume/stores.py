@@ -18,12 +18,12 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import CorruptData
-from jobrunner.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
-from jobrunner.ownership import other_writers
 from jobrunner.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.rpc.tls import Certificates, client_context
 from jobrunner.storage.filesystem import open_filesystem, stat_info
 from jobrunner.storage.urls import is_local, local_path, scheme_of, shown_url
+from jobrunner.system.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
+from jobrunner.system.ownership import other_writers
 
 ROUTE = "/finished"  # Where a worker serves its store.
 WORKER = "worker://"

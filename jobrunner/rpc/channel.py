@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
-from jobrunner.big_integers import BigIntegerEncoder
+from jobrunner.encoding.big_integers import BigIntegerEncoder
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable, error_from_wire
 
 # --- envelopes -------------------------------------------------------------------------------------------------------

@@ -25,7 +25,6 @@ from typing import BinaryIO, NamedTuple
 
 import msgspec
 
-from jobrunner.clock import Clock, SystemClock
 from jobrunner.errors import Denied, NotLeader, Refused, Unavailable, Unknown
 from jobrunner.rpc.channel import Role
 from jobrunner.rpc.connection import Connection
@@ -43,6 +42,7 @@ from jobrunner.rpc.dialing import (
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.rpc.transfer import BlobId, download, post
 from jobrunner.spec.settings import Settings
+from jobrunner.system.clock import Clock, SystemClock
 
 _BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
 _LAST_ATTEMPT_S = 0.25

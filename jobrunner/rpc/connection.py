@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 import aiohttp
 import msgspec
 
-from jobrunner import system
-from jobrunner.clock import Clock, SystemClock
 from jobrunner.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
 from jobrunner.spec.settings import Settings
+from jobrunner.system import portable
+from jobrunner.system.clock import Clock, SystemClock
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -511,4 +511,4 @@ def _limit_unacknowledged(transport: asyncio.Transport, timeout_ms: int) -> None
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
         with contextlib.suppress(OSError):  # Already closed; the reader will detect that.
-            system.limit_unacknowledged(sock, timeout_ms)
+            portable.limit_unacknowledged(sock, timeout_ms)

@@ -12,12 +12,12 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from jobrunner.clock import Clock
 from jobrunner.errors import Denied, JobrunnerError, Refused, Unavailable
 from jobrunner.rpc.channel import PROTOCOL, Hello, Rejection, Role, Welcome
 from jobrunner.rpc.connection import Connection, Peer, Wire
 from jobrunner.rpc.tls import Certificates, certificates_of, client_context
 from jobrunner.spec.settings import Settings
+from jobrunner.system.clock import Clock
 
 logger = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from jobrunner.clock import Clock
 from jobrunner.ids import MemberId
 from jobrunner.rpc.channel import Role
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import Backoff, Dialer, connect, new_session
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
+from jobrunner.system.clock import Clock
 
 logger = logging.getLogger(__name__)
 

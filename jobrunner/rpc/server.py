@@ -4,8 +4,8 @@
 have triggered (an `Origin` header or a foreign `Host`) are rejected even with the token. `listener.py` closes
 connections that do not authenticate in time.
 
-All other paths go to the HTTP front end, which does its own authorization (see `web/authorization.py`). Without a front
-end, they require the cluster token too.
+All other paths go to the HTTP front end, which does its own authorization (see `web/access/authorization.py`). Without
+a front end, they require the cluster token too.
 
 Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 """
@@ -22,7 +22,6 @@ import msgspec
 from aiohttp import ClientError, web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from jobrunner.clock import Clock
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.channel import PROTOCOL, ROLES, Hello, Rejection, Role, Welcome
@@ -30,6 +29,7 @@ from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.rpc.listener import Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
 from jobrunner.spec.settings import Settings
+from jobrunner.system.clock import Clock
 
 logger = logging.getLogger(__name__)
 http_logger = logging.getLogger(f"{__name__}.http")  # aiohttp's messages, mostly handler tracebacks.

@@ -22,10 +22,10 @@ import msgspec
 from aiohttp.http_exceptions import HttpProcessingError
 
 from jobrunner.errors import CorruptData, Denied, Refused, Unavailable
-from jobrunner.files import TEMPORARY, name_in_errors
 from jobrunner.ids import Hash, JobId
 from jobrunner.rpc.dialing import HttpSession
-from jobrunner.system import sync_data
+from jobrunner.system.files import TEMPORARY, name_in_errors
+from jobrunner.system.portable import sync_data
 
 if TYPE_CHECKING:
     from aiohttp import web

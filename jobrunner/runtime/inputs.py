@@ -17,9 +17,9 @@ from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.formats.limit import RecordBudget
 from jobrunner.formats.outputs import PartWriter, writing
-from jobrunner.formats.rows import RowBuffer
-from jobrunner.formats.spool import Workspace
 from jobrunner.formats.values.batches import NoColumns, batches_of
+from jobrunner.formats.values.row_buffer import RowBuffer
+from jobrunner.formats.values.spool import Workspace
 from jobrunner.functions.context import SharedSplit, SplitInfo, Task
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests

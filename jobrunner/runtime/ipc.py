@@ -22,17 +22,17 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from jobrunner import system
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
+from jobrunner.resume.task.opened_files import Reads
 from jobrunner.rpc.tls import Certificates
-from jobrunner.runtime.opened_files import Reads
+from jobrunner.system import portable
 
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
 FDS_MAX = 4
-CAN_PREFETCH = system.CAN_WATCH_PIPE  # A slot must be able to detect that the agent has drained its output.
+CAN_PREFETCH = portable.CAN_WATCH_PIPE  # A slot must be able to detect that the agent has drained its output.
 ATTEMPT_BYTES_MAX = 65_536  # Each attempt is one packet.
 OUTPUTS_BYTES_MAX = 4_096  # Limit for inline outputs in such a packet.
 

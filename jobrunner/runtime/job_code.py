@@ -1,6 +1,6 @@
 """Loading of a job's modules, functions, packages and side files into the executing process.
 
-Modules are imported from the code bundle, as submitted. See `runtime/loading/importing.py`.
+Modules are imported from the code bundle, as submitted. See `shipping/loading/importing.py`.
 """
 
 import importlib
@@ -12,24 +12,25 @@ from importlib.util import find_spec
 
 import msgspec
 
-from jobrunner import system
 from jobrunner.formats.registry import load_format, require_extras
 from jobrunner.functions.decorators import is_batch
-from jobrunner.planner.code_bundle import Bundle, StepCode, open_code
+from jobrunner.functions.random_numbers import seed_task
 from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
-from jobrunner.runtime import ipc, opened_files
-from jobrunner.runtime.finished_work import environment_of, run_or_reuse
+from jobrunner.resume.task import opened_files
+from jobrunner.resume.task.finished_work import environment_of, run_or_reuse
+from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
-from jobrunner.runtime.loading.importing import import_warnings, importing, serve_modules
-from jobrunner.runtime.loading.process_reuse import may_leave_state
 from jobrunner.runtime.map_task import run_map
-from jobrunner.runtime.random_numbers import seed_task
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
 from jobrunner.runtime.user_code import coroutines_awaited
+from jobrunner.shipping.bundle import Bundle, StepCode, open_code
+from jobrunner.shipping.loading.importing import import_warnings, importing, serve_modules
+from jobrunner.shipping.loading.process_reuse import may_leave_state
 from jobrunner.storage.blobs import use_blobs
 from jobrunner.storage.filesystem import preload, use_config_dir
+from jobrunner.system import portable
 
 _INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
 
@@ -115,27 +116,27 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
     worker_directory = os.path.dirname(os.path.dirname(code_file))
     if bundle.requirements is not None:
-        from jobrunner.runtime.loading.environment import enter_environment  # Lazy: most jobs have no requirements.
+        from jobrunner.shipping.loading.environment import enter_environment  # Lazy: most jobs have no requirements.
 
         enter_environment(bundle.requirements, worker_directory)
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
     serve_modules(bundle)
     _check_installed(bundle.installed)
     if bundle.files:
-        from jobrunner.runtime.loading.side_files import enter_files
+        from jobrunner.shipping.loading.side_files import enter_files
 
         enter_files(bundle.files, code_file)
     checkpoints = [plan.resume.checkpoint] if plan.resume else []
     preload([plan.output.url, *checkpoints, *(file.url for file in plan.inputs if file.split is None)])
     len(plan.splits)  # Decode the splits once, before slots are forked.
-    files, directory = system.open_files(), os.getcwd() if bundle.files else ""
+    files, directory = portable.open_files(), os.getcwd() if bundle.files else ""
     steps = _import_steps(bundle, worker_directory)
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
     if plan.resume is not None:
         environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
     stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
-    code = JobCode(plan, plan_file, steps, stateful, len(system.open_files() - files), bundle.reuse_processes)
+    code = JobCode(plan, plan_file, steps, stateful, len(portable.open_files() - files), bundle.reuse_processes)
     plan = code.plan_with_formats()
     outputs = [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras([*(source.format for source in plan.sources), *outputs], where="on this worker")

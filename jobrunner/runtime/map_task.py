@@ -15,23 +15,20 @@ from typing import Any, cast
 
 from jobrunner.errors import BadInput, JobrunnerError
 from jobrunner.failpoints import failpoint
-from jobrunner.files import empty_directory
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.lines import BatchReader, count_lines
 from jobrunner.formats.outputs import BadOutput
+from jobrunner.formats.textual.lines import BatchReader, count_lines
 from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, prepare_map
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
-from jobrunner.runtime.repartition import ForwardRows, sampled_cuts
 from jobrunner.runtime.user_code import (
     ProgressMeter,
     RecordCursor,
@@ -42,12 +39,15 @@ from jobrunner.runtime.user_code import (
     original_error,
     summary,
 )
+from jobrunner.shipping.bundle import StepCode
 from jobrunner.shuffle.files.blocks import block_file
 from jobrunner.shuffle.kernels.groups import Groups, read_once
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.shuffle.repartition import ForwardRows, sampled_cuts
 from jobrunner.shuffle.timing import phased, stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
+from jobrunner.system.files import empty_directory
 
 _BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
 

@@ -26,10 +26,10 @@ from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
 from jobrunner.errors import Fatal
 from jobrunner.formats.outputs import BadOutput, PartWriter, RowBatch, describe, writing_rows
 from jobrunner.formats.registry import row_output
-from jobrunner.formats.rows import RowBuffer, as_bad_output
-from jobrunner.formats.spool import Spool, Workspace
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
+from jobrunner.formats.values.row_buffer import RowBuffer, as_bad_output
 from jobrunner.formats.values.rows import capture_rows, capture_table
+from jobrunner.formats.values.spool import Spool, Workspace
 from jobrunner.functions.context import Task
 from jobrunner.functions.keys import encode_keys
 from jobrunner.planner.plan import JobPlan

@@ -14,14 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner.failpoints import failpoint
-from jobrunner.files import empty_directory
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.decorators import takes_task
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
 from jobrunner.functions.user_function import BadPair, function_name
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -29,6 +27,7 @@ from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
 from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
+from jobrunner.shipping.bundle import StepCode
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import Run
@@ -39,6 +38,7 @@ from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows, reduce_tables
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
+from jobrunner.system.files import empty_directory
 
 
 def _limits(plan: JobPlan, run: ipc.ExecuteAttempt) -> ShufflePlan:

@@ -22,7 +22,7 @@ from jobrunner.extras import install_command
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
-from jobrunner.system import REMOTE_IO_ERROR
+from jobrunner.system.portable import REMOTE_IO_ERROR
 
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")

@@ -8,7 +8,7 @@ from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
 from jobrunner.storage.urls import is_local, local_path
-from jobrunner.system import MOUNTS
+from jobrunner.system.portable import MOUNTS
 
 LOCAL_DISKS = frozenset(
     {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",

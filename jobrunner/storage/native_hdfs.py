@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from hdfs_native.fsspec import BaseFileSystem
 
-from jobrunner.system import REMOTE_IO_ERROR
+from jobrunner.system.portable import REMOTE_IO_ERROR
 
 logger = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ import msgspec
 
 from jobrunner.errors import CommitRefused, JobrunnerError
 from jobrunner.storage.urls import shown_url
-from jobrunner.system import REMOTE_IO_ERROR
+from jobrunner.system.portable import REMOTE_IO_ERROR
 
 Kind = Literal["multipart", "move", "manifest"]
 

@@ -20,13 +20,13 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
-from jobrunner.formats.lines import LineFormat
 from jobrunner.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
 from jobrunner.formats.registry import input_format, is_built_in, output_format
-from jobrunner.formats.rows import RowBuffer
+from jobrunner.formats.textual.lines import LineFormat
 from jobrunner.formats.values.batches import NoColumns
+from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.formats.values.rows import capture_rows, field_names
-from jobrunner.planner.code_bundle import pickle_code
+from jobrunner.shipping.bundle import pickle_code
 from jobrunner.spec.plan_values import InputFile, OutputPlan
 from jobrunner.storage.filesystem import stat_input
 

@@ -12,38 +12,38 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.exclusive import exclusive
-from jobrunner.api.inline import LocalJob
-from jobrunner.api.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.api.job import Job
-from jobrunner.api.shipping.pickling import pack_snapshot, snapshot_of, step_codes
-from jobrunner.api.submission import HASH_VERSION, make_request, validate
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.errors import SpecError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader
 from jobrunner.formats.outputs import as_pair
-from jobrunner.formats.rows import RowBuffer
-from jobrunner.formats.spool import Workspace
 from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.object_reuse import copy_if_mutable
+from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.formats.values.rows import field_names
+from jobrunner.formats.values.spool import Workspace
 from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
+from jobrunner.functions.random_numbers import advance_generators, draw_seeds
 from jobrunner.ids import job_id_from_number
+from jobrunner.launch.inline import LocalJob
 from jobrunner.planner.build import build_plan, input_plans
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Start
 from jobrunner.runtime.inputs import MapInput, TaskStorage
-from jobrunner.runtime.random_numbers import advance_generators, draw_seeds
+from jobrunner.shipping.packing.pickling import pack_snapshot, snapshot_of, step_codes
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import InputSection, OutputSection, Settings
 from jobrunner.storage.blobs import Spools
 from jobrunner.storage.listing import Listing
+from jobrunner.submission.exclusive import exclusive
+from jobrunner.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
+from jobrunner.submission.prepare import HASH_VERSION, make_request, validate
 
 logger = logging.getLogger(__name__)
 

@@ -9,14 +9,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Self
 
-from jobrunner.api.client import Client
+from jobrunner.client.client import Client
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
 from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import ClusterInfo
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
-from jobrunner.system import descendants
+from jobrunner.system.portable import descendants
 
 _LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
 

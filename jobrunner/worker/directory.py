@@ -26,12 +26,10 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner import big_integers
 from jobrunner.commit.registry import committer_named
+from jobrunner.encoding import big_integers
 from jobrunner.errors import CorruptData, JobrunnerError, SpecError
-from jobrunner.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.ids import DirectoryId, Hash, JobId
-from jobrunner.own_directory import check_own_directory
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
@@ -40,6 +38,8 @@ from jobrunner.resume.stores import DirectoryStore
 from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.spec.settings import ResumeSection, Settings
+from jobrunner.system.files import empty_directory, make_directories, remove_tree, write_atomically
+from jobrunner.system.own_directory import check_own_directory
 from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"

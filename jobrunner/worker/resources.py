@@ -11,7 +11,7 @@ from jobrunner.errors import SpecError
 from jobrunner.ids import Token
 from jobrunner.protocol.values import Capacity
 from jobrunner.spec.settings import Settings
-from jobrunner.system import cpu_count, machine_bytes, private_bytes, recent_children
+from jobrunner.system.portable import cpu_count, machine_bytes, private_bytes, recent_children
 
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
 

@@ -11,10 +11,10 @@ import pyarrow.parquet
 import pytest
 
 import jobrunner as jr
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.errors import BadInput
 from jobrunner.formats.registry import input_format
 from jobrunner.spec.settings import Settings
+from jobrunner.submission.prepare import make_request, prepare
 from tests.support.format_io import read_file
 
 WRITERS = {

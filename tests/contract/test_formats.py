@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 
 from jobrunner import Csv, JsonLines, Parquet, Records, SpecError
 from jobrunner.errors import BadInput
-from jobrunner.formats import tables
-from jobrunner.formats.arrow_ipc import Arrow
 from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.text import Lines, Text
+from jobrunner.formats.tabular import tables
+from jobrunner.formats.tabular.arrow_ipc import Arrow
+from jobrunner.formats.textual.text import Lines, Text
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from tests.support.format_io import record_batches, record_lists
 

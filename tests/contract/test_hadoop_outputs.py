@@ -16,9 +16,9 @@ import pytest
 
 from jobrunner import Avro, SequenceFile
 from jobrunner.errors import SpecError
+from jobrunner.formats.binary.sequence import read_header
 from jobrunner.formats.outputs import BadOutput, writing
 from jobrunner.formats.registry import output_format
-from jobrunner.formats.sequence import read_header
 from jobrunner.spec.plan_values import OutputPlan
 from jobrunner.testing import check_output_format, check_row_format
 from tests.support.format_io import read_file, records_by_range

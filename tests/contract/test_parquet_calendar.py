@@ -10,7 +10,7 @@ import pytest
 
 from jobrunner import Parquet
 from jobrunner.errors import BadInput
-from jobrunner.formats.parquet_calendar import ParquetCalendar
+from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
 from tests.support.format_io import read_file
 
 SPARK = Path(__file__).parents[1] / "data/spark_files"

@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Csv, Job, JsonLines, Parquet, Step, batch
-from jobrunner.arrow import python_values
+from jobrunner.encoding.arrow import python_values
 from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan

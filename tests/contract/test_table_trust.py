@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.api.leftovers import clean_up_leftovers
 from jobrunner.commit.table.maintenance import TableLocation
 from jobrunner.commit.table.protocol import COMMITS, STAGING
 from jobrunner.errors import SpecError
@@ -18,6 +17,7 @@ from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, trusted_address
 from jobrunner.formats.lakehouse.table import Address
 from jobrunner.ids import job_id_from_number
 from jobrunner.spec.settings import Settings
+from jobrunner.submission.leftovers import clean_up_leftovers
 from tests.support.tables import Lake
 
 ROWS = [{"day": 1}]

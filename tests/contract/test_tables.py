@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, First, Job, Max, Mean, Min, Sum, TopK, batch
 from jobrunner.errors import BadInput
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.keys import encode_key, encode_keys
 from jobrunner.functions.reducers import BuiltinReducer

@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from jobrunner import Client
-from jobrunner.cli import clusters, jobs, logs, run
 from jobrunner.cli.app import make_app
+from jobrunner.cli.commands import clusters, jobs, logs, run
 from jobrunner.cli.connect import ClusterAddress
 from jobrunner.errors import UnknownJob
 from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName, Token, job_id_from_number

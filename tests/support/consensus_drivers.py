@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from jobrunner.clock import SystemClock
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Member
@@ -16,6 +15,7 @@ from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.ids import MemberId
 from jobrunner.raft.engine import RaftEngine
+from jobrunner.system.clock import SystemClock
 
 SETTINGS = ConsensusSettings(heartbeat_ms=20, election_ms=150)
 DEADLINE_SECONDS = 60.0

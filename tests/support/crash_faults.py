@@ -11,7 +11,7 @@ from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.failpoints import NAMES
 from jobrunner.master.state.commands import AnyCommand, decode_entry
 from jobrunner.protocol.client import JobState
-from jobrunner.system import descendants
+from jobrunner.system.portable import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import committed_entries
 

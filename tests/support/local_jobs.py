@@ -5,13 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import Job, Output, open_output
-from jobrunner.api.inline import LocalJob
-from jobrunner.api.shipping.pickling import snapshot_of
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.registry import committer_for
+from jobrunner.launch.inline import LocalJob
 from jobrunner.planner.plan import decode_plan
 from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.shipping.packing.pickling import snapshot_of
 from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.submission.prepare import make_request, prepare
 
 
 def run_locally(job: Job, directory: Path, source: str | list[str], name: str = "out", **options: Any) -> Output:

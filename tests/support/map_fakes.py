@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.functions.user_function import prepare_function
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner

@@ -17,24 +17,25 @@ import msgspec
 import pytest
 
 from jobrunner import open_output
-from jobrunner.api.resume import KeptWork
-from jobrunner.api.shipping.pickling import snapshot_of
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.registry import committer_for
+from jobrunner.functions import random_numbers
 from jobrunner.functions.pickling import register_classes
 from jobrunner.ids import AttemptId
 from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.client import without_phases
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
 from jobrunner.resume.stores import DirectoryStore
-from jobrunner.runtime import opened_files, random_numbers
-from jobrunner.runtime.finished_work import environment_of
+from jobrunner.resume.submitter.resumption import KeptWork
+from jobrunner.resume.task import opened_files
+from jobrunner.resume.task.finished_work import environment_of
 from jobrunner.runtime.job_code import JobCode
 from jobrunner.runtime.replay import LocalAttempts
+from jobrunner.shipping.packing.pickling import snapshot_of
 from jobrunner.spec import params
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.reuse_counters import reused_counter
+from jobrunner.submission.prepare import make_request, prepare
 
 
 class Outcome(msgspec.Struct):

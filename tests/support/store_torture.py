@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from jobrunner.api.handle import JobHandle
+from jobrunner.client.handle import JobHandle
 from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore

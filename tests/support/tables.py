@@ -21,7 +21,7 @@ from jobrunner.failpoints import arm
 from jobrunner.formats.inputs import ReadContext, open_split
 from jobrunner.formats.outputs import writing_rows
 from jobrunner.formats.registry import describe_format, load_format
-from jobrunner.formats.rows import RowBuffer
+from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputPlan

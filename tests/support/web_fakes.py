@@ -5,8 +5,8 @@ from typing import Any
 
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.spec.settings import Settings
-from jobrunner.web.authorization import Authorizer, Grant, GrantKind, Signer, WebRole
-from jobrunner.web.source import LogChunk
+from jobrunner.web.access.authorization import Authorizer, Grant, GrantKind, Signer, WebRole
+from jobrunner.web.api.source import LogChunk
 from tests.support.cli_fakes import FakeMasters
 
 

@@ -16,9 +16,8 @@ from aiohttp import web
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.errors import SessionEnded, Unavailable
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
-from jobrunner.planner.code_bundle import Bundle, StepCode, pack_code, pickle_code
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, JobStatus, StageSpec
 from jobrunner.protocol.messages import Ack, message_decoder
@@ -51,6 +50,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
+from jobrunner.shipping.bundle import Bundle, StepCode, pack_code, pickle_code
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings
 from jobrunner.worker.daemon.agent import Agent

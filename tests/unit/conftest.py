@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner import system
+from jobrunner.system import portable
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
@@ -13,7 +13,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_ser
 def fork_server() -> Iterator[ForkServerHandle]:
     """Start a base fork server for the duration of one test."""
     with pytest.MonkeyPatch.context() as patch:  # The thread of pytest-xdist is harmless, and forks are much faster.
-        patch.setattr(system, "can_fork", lambda: system.LINUX)
+        patch.setattr(portable, "can_fork", lambda: portable.LINUX)
         handle = start_fork_server()
     yield handle
     handle.close()

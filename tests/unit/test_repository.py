@@ -24,7 +24,9 @@ LINUX_NAMES = re.compile(
 )
 LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last alternative matches abstract socket names.
 LINUX_ALLOWED = {
-    "cluster/embedded.py": {"fork"},  # These two fork only in processes that `system.start_process` has started.
+    "cluster/embedded.py": {
+        "fork"
+    },  # These two fork only in processes that `system.portable.start_process` has started.
     "worker/process/forkserver.py": {"fork"},
 }
 
@@ -49,7 +51,7 @@ def test_value_classes_are_structs(path: Path) -> None:
 
     The exceptions are classes that users copy with dataclasses.replace, and classes that hide a field.
     """
-    if path.name in ("definition.py", "job.py", "handle.py") and path.parent.name == "api":
+    if path.match("graph/definition.py") or path.match("api/job.py") or path.match("client/handle.py"):
         return
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ClassDef) and any("dataclass" in ast.unparse(each) for each in node.decorator_list):
@@ -84,7 +86,7 @@ def linux_uses(source: str) -> set[str]:
 
 def test_only_system_module_needs_linux() -> None:
     uses = {str(path.relative_to(ROOT / "jobrunner")): linux_uses(path.read_text()) for path in SOURCES}
-    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system.py")
+    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system/portable.py")
     assert {name: words for name, words in uses.items() if words} == LINUX_ALLOWED
 
 
@@ -112,7 +114,7 @@ def test_importing_jobrunner_is_cheap() -> None:
 def test_submitter_imports_neither_arrow_nor_pydantic() -> None:
     """Each import takes a tenth of a tiny job's run time, and the worker's fork server imports Arrow anyway."""
     code = (
-        "import jobrunner.cli.run, jobrunner.api.run, jobrunner.planner.build, sys; "
+        "import jobrunner.cli.commands.run, jobrunner.launch.run, jobrunner.planner.build, sys; "
         "print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])"
     )
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

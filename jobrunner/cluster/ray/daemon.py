@@ -46,15 +46,15 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
-from jobrunner.files import make_directories
-from jobrunner.hash_seed import environment_with_hash_seed
-from jobrunner.host import is_loopback
-from jobrunner.ownership import other_writers_along
+from jobrunner.protocol.host import is_loopback
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml, read_settings
-from jobrunner.system import parent_death_hook
+from jobrunner.system.files import make_directories
+from jobrunner.system.hash_seed import environment_with_hash_seed
+from jobrunner.system.ownership import other_writers_along
+from jobrunner.system.portable import parent_death_hook
 
 # --- node files ------------------------------------------------------------------------------------------------------
 # Each node gets cluster.toml, cluster.json and token, plus ca.pem, cert.pem and key.pem with TLS, all mode 0600.

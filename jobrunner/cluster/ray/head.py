@@ -18,10 +18,10 @@ from typing import Any
 from jobrunner.cluster.directory import free_ports
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.extras import install_command
-from jobrunner.host import is_loopback
-from jobrunner.ownership import other_writers
+from jobrunner.protocol.host import is_loopback
 from jobrunner.spec.settings import Settings
-from jobrunner.system import process_alive, process_started
+from jobrunner.system.ownership import other_writers
+from jobrunner.system.portable import process_alive, process_started
 
 _HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0

@@ -29,7 +29,7 @@ from jobrunner.cluster.run_directory import PREFIX, TEMPORARY, hold, mark_kept, 
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.master.config import check_new_group
 from jobrunner.spec.settings import Settings
-from jobrunner.system import cpu_count
+from jobrunner.system.portable import cpu_count
 
 logger = logging.getLogger(__name__)
 

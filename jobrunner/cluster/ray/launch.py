@@ -52,12 +52,12 @@ from jobrunner.cluster.ray.placement import (
 )
 from jobrunner.cluster.ray.sizing import Size, fit_workers
 from jobrunner.errors import Unavailable
-from jobrunner.host import is_loopback
 from jobrunner.master.config import check_new_group
+from jobrunner.protocol.host import is_loopback
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system import process_started
+from jobrunner.system.portable import process_started
 
 _STOP_S = 20.0
 TLS_DIRECTORY = "tls"

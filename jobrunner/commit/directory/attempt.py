@@ -13,11 +13,11 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from jobrunner.checksum import crc32
 from jobrunner.commit.directory.disk import Disk, FileSink, SinkLike
 from jobrunner.commit.directory.paths import StagingPaths, hidden_name, is_part_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
+from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import Refused
 from jobrunner.failpoints import failpoint
 from jobrunner.protocol.values import OutputFile

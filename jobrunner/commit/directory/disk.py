@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from jobrunner.errors import CommitRefused, StorageFailed
-from jobrunner.files import name_in_errors
+from jobrunner.system.files import name_in_errors
 
 T = TypeVar("T")
 

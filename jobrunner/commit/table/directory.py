@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import PosixDisk, SinkLike
-from jobrunner.files import write_atomically
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ManifestStore, create_or_read
 from jobrunner.storage.urls import is_local
+from jobrunner.system.files import write_atomically
 
 T = TypeVar("T")
 

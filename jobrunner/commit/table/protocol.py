@@ -45,7 +45,6 @@ from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import TableDirectory
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
-from jobrunner.files import write_atomically
 from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, open_table
 from jobrunner.formats.lakehouse.table import (
     Address,
@@ -62,6 +61,7 @@ from jobrunner.formats.lakehouse.table import (
 from jobrunner.ids import JobId
 from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.urls import is_local, shown_url
+from jobrunner.system.files import write_atomically
 
 T = TypeVar("T")
 

@@ -5,9 +5,9 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner.clock import DurationCounts
 from jobrunner.consensus.core.messages import Member
 from jobrunner.ids import Epoch, MemberId
+from jobrunner.system.clock import DurationCounts
 
 
 class Machine(Protocol):

@@ -31,8 +31,8 @@ import msgspec
 from jobrunner.consensus.core.messages import Entry
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.files import File
 from jobrunner.ids import MemberId
+from jobrunner.system.files import File
 
 VERSION = 1
 RECORD = 1  # The payload kind that this version writes.

@@ -61,8 +61,8 @@ from jobrunner.consensus.storage.segment import (
 )
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot, newest_snapshot, write_snapshot
 from jobrunner.errors import CorruptData, SpecError, StorageFailed
-from jobrunner.files import TEMPORARY, File, Files, RealFiles, write_atomically
 from jobrunner.ids import MemberId
+from jobrunner.system.files import TEMPORARY, File, Files, RealFiles, write_atomically
 
 logger = logging.getLogger(__name__)
 

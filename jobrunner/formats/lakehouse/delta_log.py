@@ -27,7 +27,6 @@ from deltalake.transaction import (
 )
 
 from jobrunner.errors import SpecError
-from jobrunner.files import RealFiles
 from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, pack_deletions, stored_as, stored_value
 from jobrunner.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
 from jobrunner.formats.lakehouse.table import (
@@ -45,6 +44,7 @@ from jobrunner.formats.lakehouse.table import (
 from jobrunner.ids import JobId
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.urls import is_local, scheme_of
+from jobrunner.system.files import RealFiles
 
 LOG = "_delta_log"
 

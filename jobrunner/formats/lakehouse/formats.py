@@ -25,7 +25,7 @@ from jobrunner.formats.lakehouse.table import (
 )
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import RowWriter
-from jobrunner.formats.tables import TableFormat
+from jobrunner.formats.tabular.tables import TableFormat
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import canonical_url, refuse_password, shown_url
 

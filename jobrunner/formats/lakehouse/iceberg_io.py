@@ -15,10 +15,10 @@ from typing import Any
 
 from pyiceberg.io import FileIO, InputFile, OutputFile
 
-from jobrunner.files import RealFiles, write_atomically
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.filesystem import open_input, stat_input
 from jobrunner.storage.urls import is_local
+from jobrunner.system.files import RealFiles, write_atomically
 
 
 def url_of(location: str) -> str:

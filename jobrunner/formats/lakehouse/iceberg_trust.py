@@ -17,8 +17,8 @@ from pyiceberg.utils.config import PYICEBERG_HOME, PYICEBERG_YML, Config
 from jobrunner.errors import SpecError
 from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO
 from jobrunner.formats.lakehouse.table import Address
-from jobrunner.ownership import other_writers
 from jobrunner.storage.urls import is_local, shown_url
+from jobrunner.system.ownership import other_writers
 
 _LOCATING = ("name", "type", "uri", "warehouse")  # These properties find a catalog, and name no code.
 _LOCATION_PROVIDER = "write.py-location-provider.impl"

@@ -18,10 +18,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.columnar import VARIANT, describe_undecoded
 from jobrunner.formats.inputs import InputSplit
 from jobrunner.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
-from jobrunner.formats.parquet_calendar import ParquetCalendar
+from jobrunner.formats.tabular.columnar import VARIANT, describe_undecoded
+from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 

@@ -18,8 +18,8 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.lakehouse.schemas import encode_schema, mismatch, new_table_schema, rebuild, unstorable
 from jobrunner.formats.lakehouse.table import DataFile, Kind, Layout, PartitionField, Target
 from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.parquet import ParquetRowWriter
-from jobrunner.formats.rows import as_bad_output
+from jobrunner.formats.tabular.parquet import ParquetRowWriter
+from jobrunner.formats.values.row_buffer import as_bad_output
 from jobrunner.formats.values.rows import arrow_type, conform
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.partition_columns import check_partition_names, path_columns

@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import number_column, text_column
+from jobrunner.encoding.arrow import number_column, text_column
 from jobrunner.errors import TaskError
 
 _NULL, _INT, _UINT = pa.null(), pa.int64(), pa.uint64()

@@ -26,7 +26,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import binary_column, cast_bytes, number_column, text_column
+from jobrunner.encoding.arrow import binary_column, cast_bytes, number_column, text_column
 from jobrunner.formats.values import types
 from jobrunner.formats.values.object_reuse import IMMUTABLE, is_row
 from jobrunner.formats.values.types import NO_TEXT, NoColumn

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import NUMPY, NoPythonValue, from_numpy, number_column
+from jobrunner.encoding.arrow import NUMPY, NoPythonValue, from_numpy, number_column
 from jobrunner.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (

@@ -10,7 +10,7 @@ This module also unifies the schemas of output tables and limits the size of a j
 import json
 from collections.abc import Sequence
 
-from jobrunner import big_integers
+from jobrunner.encoding import big_integers
 from jobrunner.ids import AttemptId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master.apply import access, lost_output

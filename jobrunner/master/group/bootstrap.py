@@ -23,7 +23,6 @@ from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new,
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, Store
 from jobrunner.errors import CorruptData, JobrunnerError
-from jobrunner.files import RealFiles, write_atomically
 from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.rpc.address import split_address
@@ -31,6 +30,7 @@ from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import HttpSession, fetch, new_session
 from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.tls import certificates_of
+from jobrunner.system.files import RealFiles, write_atomically
 
 logger = logging.getLogger(__name__)
 

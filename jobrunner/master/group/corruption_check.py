@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from jobrunner.big_integers import BigIntegerEncoder
+from jobrunner.encoding.big_integers import BigIntegerEncoder
 from jobrunner.errors import CorruptData
 from jobrunner.ids import JobId, MemberId
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster

@@ -10,7 +10,6 @@ from itertools import chain, islice
 
 import msgspec
 
-from jobrunner.clock import update_median
 from jobrunner.ids import Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.master.apply.lost_output import movable_outputs
@@ -50,6 +49,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind, WorkerLoad
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, WorkerHeartbeat
 from jobrunner.spec.settings import NotificationEvent, Settings
+from jobrunner.system.clock import update_median
 
 # --- follow-up commands -----------------------------------------------------------------------------------------------
 # Follow-ups are the commands that are predicted to be due once a given command has been applied:

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from jobrunner import big_integers
+from jobrunner.encoding import big_integers
 from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
 from jobrunner.ids import Hash, JobId, SessionId, Token
 from jobrunner.master.group.membership import GroupMembership

@@ -31,13 +31,13 @@ from aiohttp import web
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of
 from jobrunner.errors import CorruptData, JobrunnerError, Refused, Unavailable
-from jobrunner.files import TEMPORARY, RealFiles, make_directories, remove_tree
 from jobrunner.ids import Hash, JobId, parse_job_id
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
 from jobrunner.rpc.dialing import HttpSession
 from jobrunner.rpc.server import HttpHandler, RpcServer
 from jobrunner.rpc.transfer import DIRECTORY, HASH, BlobId, download, link_copy, post, receive, send_file
+from jobrunner.system.files import TEMPORARY, RealFiles, make_directories, remove_tree
 
 logger = logging.getLogger(__name__)
 

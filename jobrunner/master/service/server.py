@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from jobrunner.clock import SystemClock
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import Rules
 from jobrunner.consensus.core.messages import Member
@@ -24,7 +23,6 @@ from jobrunner.consensus.driver import Driver, complete_future
 from jobrunner.consensus.storage.store import MEMBER_FILE, Store
 from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, SpecError
 from jobrunner.failpoints import failpoint
-from jobrunner.host import same_pid_space
 from jobrunner.ids import Epoch, Hash, MemberId, SessionId
 from jobrunner.locks.limits import limits_of
 from jobrunner.locks.sessions import WorkerSession
@@ -63,6 +61,7 @@ from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
 from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.doctor import RelayCheck
+from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -83,7 +82,8 @@ from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.named_sections import events_of
 from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system import process_alive
+from jobrunner.system.clock import SystemClock
+from jobrunner.system.portable import process_alive
 
 # --- failpoints: where a test can kill or pause the leader after a job's key commands --------------------------------
 

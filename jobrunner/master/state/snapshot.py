@@ -19,7 +19,7 @@ from typing import Any, cast
 
 import msgspec
 
-from jobrunner.big_integers import BigIntegerEncoder
+from jobrunner.encoding.big_integers import BigIntegerEncoder
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.external_locks.table import ExternalLockTable
 from jobrunner.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token

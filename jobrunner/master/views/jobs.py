@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner import big_integers
+from jobrunner.encoding import big_integers
 from jobrunner.errors import Refused, Unavailable, UnknownTask
 from jobrunner.ids import JobId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.sessions import WorkerSession

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from jobrunner import big_integers
+from jobrunner.encoding import big_integers
 from jobrunner.errors import Refused, UnknownTask
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.locks.sessions import WorkerSession

@@ -23,13 +23,13 @@ from typing import BinaryIO, Final, Literal
 
 import msgspec
 
-from jobrunner.checksum import crc32
+from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData
 from jobrunner.failpoints import failpoint
-from jobrunner.files import open_named
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.protocol.worker import BlockOffer, MapDone
+from jobrunner.system.files import open_named
 
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.

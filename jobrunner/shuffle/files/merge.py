@@ -15,8 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.arrow import numbers_of
-from jobrunner.files import make_directories
+from jobrunner.encoding.arrow import numbers_of
 from jobrunner.functions.keys import Zones, encode_ints
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.shuffle.files.blocks import PartitionFile
@@ -26,6 +25,7 @@ from jobrunner.shuffle.kernels.fold import fold_sorted
 from jobrunner.shuffle.kernels.groups import sorted_values, value_ranks
 from jobrunner.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
+from jobrunner.system.files import make_directories
 
 
 def merge_batches(runs: Sequence[Run]) -> Iterator[Any]:

@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.encoding.arrow import binary_column, binary_scalar, number_column, numbers_of
 from jobrunner.formats.values.object_reuse import IMMUTABLE
 from jobrunner.functions.keys import (
     UnsupportedKey,

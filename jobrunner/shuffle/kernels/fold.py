@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import aggregate, number_column, numbers_of
+from jobrunner.encoding.arrow import aggregate, number_column, numbers_of
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
 from jobrunner.shuffle.kernels.columns import (
     KeyColumns,

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from jobrunner.arrow import number_column
+from jobrunner.encoding.arrow import number_column
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import Zones, by_instant, has_native_order
 from jobrunner.functions.user_function import UserFunction, items_of

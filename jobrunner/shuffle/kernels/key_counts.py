@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.arrow import aggregate, binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.encoding.arrow import aggregate, binary_column, binary_scalar, number_column, numbers_of
 from jobrunner.shuffle.kernels.columns import concat_rows, make_rows
 
 SHORT = 8  # Longest string, in bytes, that fits in one integer.

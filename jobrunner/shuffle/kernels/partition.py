@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import number_column, numbers_of
+from jobrunner.encoding.arrow import number_column, numbers_of
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import encode_key, normalize_key, without_tags
 from jobrunner.functions.user_function import BadResult, prepare_function, reducer_number

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow.compute as pc
 
-from jobrunner.arrow import number_column, numbers_of
+from jobrunner.encoding.arrow import number_column, numbers_of
 from jobrunner.functions.keys import fixed_width
 from jobrunner.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
 from jobrunner.shuffle.kernels.partition import row_words

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
+from jobrunner.encoding.arrow import NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
 from jobrunner.functions.keys import encode_ints, fixed_width
 from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum, TopK
 from jobrunner.functions.user_function import BadPair

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.arrow import number_column
+from jobrunner.encoding.arrow import number_column
 from jobrunner.formats.values.object_reuse import (
     IMMUTABLE,
     SIZE_CHECK_PAIRS,

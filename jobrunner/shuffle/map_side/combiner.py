@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from jobrunner.arrow import binary_scalar, number_column
+from jobrunner.encoding.arrow import binary_scalar, number_column
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK

@@ -16,8 +16,7 @@ import msgspec
 import numpy as np
 import pyarrow.compute as pc
 
-from jobrunner.arrow import binary_scalar, number_column
-from jobrunner.files import make_directories
+from jobrunner.encoding.arrow import binary_scalar, number_column
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import Distinct
 from jobrunner.functions.total_order import cut_order
@@ -55,6 +54,7 @@ from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBu
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.shuffle.timing import phase, phased
 from jobrunner.spec.plan_values import ShufflePlan
+from jobrunner.system.files import make_directories
 
 
 def _ignore_progress() -> None:

@@ -20,9 +20,8 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 import pyarrow as pa
 
-from jobrunner.checksum import crc32
+from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, Denied, JobrunnerError, StorageFailed
-from jobrunner.files import make_directories, open_named
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.worker import LossKind, MapOutputs
 from jobrunner.rpc.tls import Certificates, client_context
@@ -42,6 +41,7 @@ from jobrunner.shuffle.files.blocks import (
 )
 from jobrunner.shuffle.files.runs import BytesRun, FileRun, Run
 from jobrunner.spec.plan_values import ShufflePlan
+from jobrunner.system.files import make_directories, open_named
 
 if TYPE_CHECKING:
     import http.client

@@ -21,14 +21,14 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import CorruptData, DirectoryCopied, JobEnded, JobrunnerError, Refused, Unavailable, UnknownJob
-from jobrunner.event_loop import new_event_loop
 from jobrunner.failpoints import failpoint
-from jobrunner.host import this_host
 from jobrunner.ids import JobId, SlotOwner, Token
 from jobrunner.planner.plan import AttemptPlan, JobPlan
 from jobrunner.protocol.client import GetJob, JobState, JobStatus
 from jobrunner.protocol.cluster import MasterList
+from jobrunner.protocol.host import this_host
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.secret_masking import mask_values, sanitize, secret_values
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     RESERVE_TIMEOUT_S,
@@ -49,9 +49,9 @@ from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import LazyHandler, WebLoader
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.runtime import ipc
-from jobrunner.secret_masking import mask_values, sanitize, secret_values
 from jobrunner.shuffle.files.blocks import delete_blocks, scan_blocks
 from jobrunner.storage.urls import is_local
+from jobrunner.system.event_loop import new_event_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, Attempts
 from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny

@@ -27,10 +27,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from jobrunner import system
 from jobrunner.errors import SpecError
-from jobrunner.gc_pause import gc_paused
-from jobrunner.runtime import ipc, opened_files
+from jobrunner.resume.task import opened_files
+from jobrunner.runtime import ipc
+from jobrunner.system import portable
+from jobrunner.system.gc_pause import gc_paused
 from jobrunner.worker.process import processes
 from jobrunner.worker.resources import MEMORY_SIGNAL
 
@@ -70,7 +71,7 @@ def start_fork_server(*, one_job: bool = False, may_fork: bool = False) -> ForkS
     _check_numpy()
     ours, theirs = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, theirs, one_job=one_job))
-    pid = system.start_process(main, may_fork=may_fork)
+    pid = portable.start_process(main, may_fork=may_fork)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
 
@@ -134,7 +135,7 @@ class ForkServer:
         selector = selectors.DefaultSelector()
         selector.register(self.agent.socket, selectors.EVENT_READ, self._handle_requests)
         selector.register(self._wake, selectors.EVENT_READ, self._drain)
-        watch = system.open_pid(agent_pid)
+        watch = portable.open_pid(agent_pid)
         if watch is not None:
             selector.register(watch, selectors.EVENT_READ, lambda: False)
         running = self._handle_requests() if self.agent.waiting else True
@@ -151,7 +152,7 @@ class ForkServer:
         `leaves_orphans` means that the child runs user code whose orphans are reparented to this process.
         """
         try:
-            die_with_parent = system.parent_death_hook()
+            die_with_parent = portable.parent_death_hook()
             pid = os.fork()
         except OSError as error:  # The machine or container has reached its process limit.
             failure = ipc.ChildExited(child, 1, 0, f"no process could be started: {error}")
@@ -180,7 +181,7 @@ class ForkServer:
 
     def keep_helpers(self) -> None:
         """Exempt processes started at import from orphan cleanup, because they belong to the job, not to a slot."""
-        self._helpers = frozenset(system.children()) - set(self._pids.values())
+        self._helpers = frozenset(portable.children()) - set(self._pids.values())
 
     def _handle_requests(self) -> bool:
         """Handle the agent's requests. Return False if the agent has exited."""
@@ -191,7 +192,7 @@ class ForkServer:
         for request in requests or ():
             if isinstance(request, ipc.KillChild):
                 if request.child in self._pids:
-                    system.kill_group(self._pids[request.child])
+                    portable.kill_group(self._pids[request.child])
             elif isinstance(request, ipc.WarnChild):
                 if request.child in self._pids:
                     os.kill(self._pids[request.child], MEMORY_SIGNAL)
@@ -220,18 +221,18 @@ class ForkServer:
                 with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
-            _kill(set(system.children()) - self._helpers - set(self._pids.values()))
+            _kill(set(portable.children()) - self._helpers - set(self._pids.values()))
 
     def _kill_all(self) -> None:
         for pid in self._pids.values():
-            system.kill_group(pid)
+            portable.kill_group(pid)
         for _ in range(100):  # Orphans of killed processes are reparented here and may have children too.
             processes.reap()
-            rest = system.children()
+            rest = portable.children()
             if not rest:
                 return
             _kill(rest)
-            system.wait_for_child()
+            portable.wait_for_child()
 
 
 def _kill(pids: Iterable[int]) -> None:
@@ -245,7 +246,7 @@ def _kill(pids: Iterable[int]) -> None:
 
 def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     processes.begin_child([sock.fileno()])
-    system.adopt_orphans()
+    portable.adopt_orphans()
     processes.keep_freed_memory()
     os.environ.update(_ENVIRONMENT)
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
@@ -269,7 +270,7 @@ def _import_numpy() -> None:
     """
     spec = find_spec("numpy")
     is_wheel = spec is not None and os.path.isdir(os.path.dirname(spec.origin or "") + ".libs")
-    if not (is_wheel and system.is_zen_4()) or os.environ.keys() & {_NUMPY_DISABLED, "NPY_ENABLE_CPU_FEATURES"}:
+    if not (is_wheel and portable.is_zen_4()) or os.environ.keys() & {_NUMPY_DISABLED, "NPY_ENABLE_CPU_FEATURES"}:
         return
     os.environ[_NUMPY_DISABLED] = _AVX_512
     try:
@@ -289,7 +290,7 @@ def _import_modules() -> None:
     import pyarrow.compute
 
     import jobrunner
-    import jobrunner.arrow
+    import jobrunner.encoding.arrow
     import jobrunner.runtime.map_task
     import jobrunner.runtime.reduce_task
     import jobrunner.storage.compression
@@ -298,9 +299,10 @@ def _import_modules() -> None:
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
-    numbers = jobrunner.arrow.number_column(numpy.array([1, 2, 3]))  # Given a list, pyarrow would try to import pandas.
+    # Given a list, pyarrow would try to import pandas.
+    numbers = jobrunner.encoding.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
-    jobrunner.arrow.aggregate(table, [("value", "sum")])
+    jobrunner.encoding.arrow.aggregate(table, [("value", "sum")])
     pyarrow.compute.cast(table["value"], pyarrow.float64())
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners):
         msgspec.msgpack.Decoder(kind)
@@ -327,7 +329,7 @@ def _job_server_main(fds: list[int], agent_pid: int) -> None:
     sock = socket.socket(fileno=fds[0])
     take_stdio(fds[1], fds[2])
     processes.begin_child([sock.fileno()])
-    system.adopt_orphans()
+    portable.adopt_orphans()
     open_stdio()
     code: JobCode | None = None
 
@@ -355,7 +357,7 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
     _limit_time(request.import_timeout_ms / 1000)
     try:
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(system.thread_count(), code.open_files, opened_files.observer.reads)
+        result = ipc.ModulesImported(portable.thread_count(), code.open_files, opened_files.observer.reads)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
@@ -383,7 +385,7 @@ def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
     from jobrunner.worker.process.slot import SlotProcess, warm_up
 
     sock, attempts = _begin_slot(fds)
-    system.adopt_orphans()  # Orphans die with the slot, so the base fork server need not track them.
+    portable.adopt_orphans()  # Orphans die with the slot, so the base fork server need not track them.
     open_stdio()
     if request.warm_up_directory:
         warm_up(request.warm_up_directory)

@@ -18,11 +18,11 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner import system
 from jobrunner.ids import SlotOwner, Token
 from jobrunner.protocol.values import EndCause
+from jobrunner.resume.task.opened_files import Reads
 from jobrunner.runtime import ipc
-from jobrunner.runtime.opened_files import Reads
+from jobrunner.system import portable
 from jobrunner.worker.logs import AttemptLog
 from jobrunner.worker.process import processes
 from jobrunner.worker.process.child_io import AttemptQueue, ChildOutput, Link, MakeLog
@@ -221,9 +221,9 @@ class Pool:
         assert server.job is not None
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
-            if message.threads <= 1 and not message.open_files and system.CAN_FORK_USER_CODE:
+            if message.threads <= 1 and not message.open_files and portable.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
-            elif system.CAN_FORK_USER_CODE:
+            elif portable.CAN_FORK_USER_CODE:
                 threads = f"start threads at import ({message.threads} run)"
                 what = threads if message.threads > 1 else "leave files or connections open at import"
                 self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports them separately")

@@ -21,19 +21,19 @@ from types import FrameType
 import msgspec
 
 from jobrunner.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
-from jobrunner.formats.text import TextWriter
+from jobrunner.formats.textual.text import TextWriter
 from jobrunner.functions.context import PROGRESS_S, task
 from jobrunner.functions.rate_limit import CallLimits, Reservation
 from jobrunner.functions.reducers import Sum
 from jobrunner.functions.slot_state import reserve_calls_with
 from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
 from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, ReserveCalls, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan
 from jobrunner.runtime.user_code import describe_failure, original_error
-from jobrunner.secret_masking import sanitize
 from jobrunner.shuffle.files.blocks import block_path, read_index
 from jobrunner.shuffle.files.runs import FileRun
 from jobrunner.shuffle.kernels.columns import plain_columns
@@ -42,7 +42,7 @@ from jobrunner.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.shuffle.reduce_side.reduce import reduce_rows
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
-from jobrunner.system import children
+from jobrunner.system.portable import children
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.core.slots import is_tiny
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.api.client import Client
+from jobrunner.client.client import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import bad_reduce, orphans

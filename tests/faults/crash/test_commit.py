@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.handle import JobHandle
+from jobrunner.client.handle import JobHandle
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState, JobStatus
 from jobrunner.testing.local import LocalCluster, wait_until

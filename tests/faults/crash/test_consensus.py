@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Client, Compacted, JobrunnerError, Unavailable, Unknown
-from jobrunner.api.kv import Delete, Put
+from jobrunner.client.kv import Delete, Put
 from jobrunner.testing.local import wait_until
 from tests.faults.crash import hostile
 from tests.faults.linearizability import faults

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.cli.present import status_text
+from jobrunner.cli.output.present import status_text
 from jobrunner.protocol.views import job_view
 from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import SETTINGS, cluster_for

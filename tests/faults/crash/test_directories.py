@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from jobrunner import Client
 from jobrunner.cluster.directory import ClusterDir, add_worker, free_ports
 from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system import process_alive
+from jobrunner.system.portable import process_alive
 from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import make_text, read_counts
 from tests.support.crash_jobs import slow_reduce, wordcount

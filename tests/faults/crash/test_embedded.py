@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.ids import job_id_from_number
-from jobrunner.system import descendants, process_alive
+from jobrunner.system.portable import descendants, process_alive
 from jobrunner.testing.local import wait_until
 
 JOB = """

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.client import Client
+from jobrunner.client.client import Client
 from jobrunner.errors import LockBusy, LockInDoubt, LockLost, OutputBusy
 from jobrunner.locks.lease import LeaseState
 from jobrunner.testing.local import LocalCluster, wait_until

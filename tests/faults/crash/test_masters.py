@@ -16,12 +16,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobrunner.api.handle import JobHandle
+from jobrunner.client.handle import JobHandle
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.master.state.commands import EndSession
 from jobrunner.protocol.client import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
-from jobrunner.system import descendants, process_alive
+from jobrunner.system.portable import descendants, process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
     SETTINGS,

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.handle import JobHandle
+from jobrunner.client.handle import JobHandle
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import MemberRefused

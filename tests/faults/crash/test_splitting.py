@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from jobrunner.api.client import Client
+from jobrunner.client.client import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.support.bad_jobs import lopsided

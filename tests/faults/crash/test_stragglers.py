@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.client import Client
-from jobrunner.api.handle import JobHandle
+from jobrunner.client.client import Client
+from jobrunner.client.handle import JobHandle
 from jobrunner.protocol.client import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held

@@ -8,7 +8,7 @@ from pathlib import Path
 from jobrunner.errors import LogTooNew
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.master.state.commands import LEVEL
-from jobrunner.system import process_alive
+from jobrunner.system.portable import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import SETTINGS, cluster_for
 

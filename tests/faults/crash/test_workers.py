@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.client import Client
-from jobrunner.api.handle import JobHandle
 from jobrunner.api.job import Job
+from jobrunner.client.client import Client
+from jobrunner.client.handle import JobHandle
 from jobrunner.protocol.client import JobState, StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held, large, random_map

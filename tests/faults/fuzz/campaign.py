@@ -23,7 +23,7 @@ from unittest.mock import patch
 import msgspec
 from prometheus_client import generate_latest
 
-from jobrunner.cli import present
+from jobrunner.cli.output import present
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, ClientId, Hash, JobId, SessionId, StageName, TaskId, Token, job_id_from_number
 from jobrunner.master.apply.state_machine import INTERNAL_ERROR
@@ -62,9 +62,10 @@ from jobrunner.protocol.values import (
     WorkerLoad,
 )
 from jobrunner.spec.plan_values import DataHost
-from jobrunner.web import master_metrics, rest
-from jobrunner.web.authorization import Caller, WebRole
-from jobrunner.web.routes import StreamResult, TextResponse
+from jobrunner.web.access.authorization import Caller, WebRole
+from jobrunner.web.api import rest
+from jobrunner.web.api.routes import StreamResult, TextResponse
+from jobrunner.web.monitoring import master_metrics
 from tests.faults.fuzz.master import SETTINGS, FuzzedMaster, through_wire
 from tests.faults.fuzz.values import ExtremeValues, Live, variants
 from tests.support.master_invariants import check_state

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner import big_integers
+from jobrunner.encoding import big_integers
 from jobrunner.errors import JobrunnerError, Refused
 from jobrunner.ids import Epoch, SessionId
 from jobrunner.master.apply.state_machine import apply_entry

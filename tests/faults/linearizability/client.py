@@ -92,7 +92,7 @@ class Worker:
         self.recorder.call(KEYS, key, "cas", (revision, value), work)
 
     def _swap(self, key: str) -> None:
-        from jobrunner.api.kv import Get, Put
+        from jobrunner.client.kv import Get, Put
 
         value = self.new_value()
 

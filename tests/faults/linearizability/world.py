@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
 from jobrunner.protocol.client import MasterInfo
 from jobrunner.spec.load import resolve_settings
-from jobrunner.system import process_started
+from jobrunner.system.portable import process_started
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.linearizability.checker import Operation, check
 from tests.faults.linearizability.client import STOP

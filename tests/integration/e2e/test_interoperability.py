@@ -22,13 +22,13 @@ import pytest
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.reader import open_output
 from jobrunner.errors import SpecError
-from jobrunner.formats.arrow_ipc import Arrow
-from jobrunner.formats.csv import Csv
 from jobrunner.formats.inputs import InputFormat
-from jobrunner.formats.jsonl import JsonLines
 from jobrunner.formats.outputs import BadOutput, describe, writing
-from jobrunner.formats.parquet import Parquet
-from jobrunner.formats.text import Text
+from jobrunner.formats.tabular.arrow_ipc import Arrow
+from jobrunner.formats.tabular.parquet import Parquet
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.jsonl import JsonLines
+from jobrunner.formats.textual.text import Text
 from jobrunner.functions.keys import UnsupportedKey, encode_key
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners

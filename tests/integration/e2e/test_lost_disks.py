@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.client import Client
+from jobrunner.client.client import Client
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.recovery import Recovery, restore_cluster, wall_ms
 from jobrunner.errors import CorruptData, SpecError, Unavailable

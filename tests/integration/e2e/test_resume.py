@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import open_output
-from jobrunner.system import process_alive
+from jobrunner.system.portable import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 
 JOB = """

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jobrunner.api.client import Client
+from jobrunner.client.client import Client
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until

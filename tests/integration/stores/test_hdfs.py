@@ -11,9 +11,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Count, Job
-from jobrunner.api.handle import JobHandle
-from jobrunner.api.submission import make_request, send
-from jobrunner.api.submission import prepare as prepare_job
+from jobrunner.client.handle import JobHandle
 from jobrunner.commit.committer import DirectoryCommitter, OutputRequest
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.reader import open_output, verify_output
@@ -30,6 +28,8 @@ from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
 from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
 from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.locations import locate_files
+from jobrunner.submission.prepare import make_request, send
+from jobrunner.submission.prepare import prepare as prepare_job
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.commit_fixtures import make_plan, no_sleep, open_location, prepare, run_attempt, run_job
 from tests.support.crash_cluster import SETTINGS, Text, cluster_for, make_text

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job, SpecError, Sum, from_items
-from jobrunner.api.submission import make_request, prepare, send
 from jobrunner.spec.load import resolve_settings
 from jobrunner.storage import mounts
+from jobrunner.submission.prepare import make_request, prepare, send
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.stores.hdfs_server import BLOCK_BYTES, webhdfs
 

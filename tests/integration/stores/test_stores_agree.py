@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from jobrunner import File
-from jobrunner.api.input_check import check_directories
 from jobrunner.commit.object_store.checks import check_store_output
 from jobrunner.errors import SpecError, StageGone
 from jobrunner.formats.inputs import InputChanged
@@ -15,6 +14,7 @@ from jobrunner.storage.capabilities import open_store, probe
 from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
 from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.object_store import GenericStore, ManifestStore, ObjectStore
+from jobrunner.submission.input_check import check_directories
 from tests.support.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import FakeStore
 from tests.support.stores.gcs_server import gcs_store

@@ -17,7 +17,6 @@ import pytest
 import s3fs
 
 import jobrunner as jr
-from jobrunner.api.leftovers import clean_up_leftovers
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
@@ -27,6 +26,7 @@ from jobrunner.formats.lakehouse.table import Mark
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.settings import Settings
+from jobrunner.submission.leftovers import clean_up_leftovers
 from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
 
 PLACES = [f"{kind}-{store}" for kind in KINDS for store in ("disk", "s3")]

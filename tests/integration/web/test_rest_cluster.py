@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from jobrunner.web.authorization import Grant, GrantKind, Signer, WebRole
-from jobrunner.web.openapi import document
-from jobrunner.web.rest import TABLE
+from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole
+from jobrunner.web.api.openapi import document
+from jobrunner.web.api.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
 
 

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from jobrunner.web.authorization import Grant, GrantKind, Signer, WebRole, generation_key
-from jobrunner.web.rest import TABLE
+from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole, generation_key
+from jobrunner.web.api.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
 
 

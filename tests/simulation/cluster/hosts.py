@@ -15,7 +15,7 @@ from zlib import crc32
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, StageGone
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.ids import AttemptId, JobId, Token
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind

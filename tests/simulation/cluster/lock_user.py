@@ -1,4 +1,4 @@
-"""A simulated client of locks and the key-value store, modelled on `api/sessions.py` and `api/locks.py`.
+"""A simulated client of locks and the key-value store, modelled on `client/sessions.py` and `client/locks.py`.
 
 It keeps a session alive by its own clock, acquires and releases locks, and writes, reads and watches keys. It reports
 its responses and local view to `LockHistory`, which checks them against the log.

@@ -11,9 +11,9 @@ import pytest
 
 import jobrunner
 from jobrunner import Job, Step, Sum, count_words
-from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.errors import SpecError
-from jobrunner.planner.code_bundle import open_code
+from jobrunner.shipping.bundle import open_code
+from jobrunner.shipping.packing.pickling import pack_job
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:

@@ -203,7 +203,7 @@ def test_interrupted_wait_leaves_job_running_and_prints_hint(
     masters: FakeMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C exits with status 130 without killing the job."""
-    from jobrunner.cli import display
+    from jobrunner.cli.output import display
 
     def interrupt(self: object, status: object) -> None:
         raise KeyboardInterrupt
@@ -261,7 +261,7 @@ def test_os_error_prints_one_line(masters: FakeMasters, monkeypatch: pytest.Monk
     def full(*_: object, **__: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("jobrunner.cli.present.jobs_text", full)
+    monkeypatch.setattr("jobrunner.cli.output.present.jobs_text", full)
     monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # CliRunner's stdout has no fd.
     assert invoke("jobs", status=2) == ("", "jobrunner: [Errno 28] No space left on device: '<stdout>'\n")
 

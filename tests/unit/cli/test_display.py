@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.cli.connect import ClusterOptions
-from jobrunner.cli.display import IdleSlotsHint, UserOutput
+from jobrunner.cli.output.display import IdleSlotsHint, UserOutput
 from jobrunner.protocol.client import JobStatus
 from tests.support.cli_fakes import invoke
 from tests.support.job_status import STATUS

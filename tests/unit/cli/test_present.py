@@ -6,9 +6,9 @@ import json
 import msgspec
 import pytest
 
-from jobrunner.cli.display import LiveDisplay, PlainDisplay
-from jobrunner.cli.present import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
-from jobrunner.cli.present import status_text as text_of
+from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
+from jobrunner.cli.output.present import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
+from jobrunner.cli.output.present import status_text as text_of
 from jobrunner.protocol.client import ConsensusInfo, JobState, JobStatus, MasterInfo
 from jobrunner.protocol.views import job_view
 from tests.support.cli_fakes import JOB, cluster_info, status_of

@@ -9,9 +9,9 @@ from typing import TextIO
 
 import pytest
 
-from jobrunner.cli.display import make_display
-from jobrunner.cli.present import to_json
-from jobrunner.cli.stdio import print_outcome
+from jobrunner.cli.output.display import make_display
+from jobrunner.cli.output.present import to_json
+from jobrunner.cli.output.stdio import print_outcome
 from jobrunner.protocol.client import JobState
 from tests.support.cli_fakes import status_of
 
@@ -28,7 +28,7 @@ def test_closed_standard_streams_are_reopened_at_startup() -> None:
     """Otherwise libuv aborts commands started by a supervisor that closes these streams."""
     code = (
         "import os, sys\n"
-        "from jobrunner.cli.stdio import open_closed\n"
+        "from jobrunner.cli.output.stdio import open_closed\n"
         "open_closed()\n"
         "print('to nobody', flush=True)\n"
         "print(sys.stdin.read() == '', os.open(os.devnull, 0) > 2, file=sys.stderr)\n"
@@ -47,7 +47,7 @@ def test_unwritable_stderr_does_not_change_exit_status() -> None:
 
 def test_unencodable_characters_are_escaped() -> None:
     """A successful job must not fail with UnicodeEncodeError if stdout is not UTF-8."""
-    code = "from jobrunner.cli.stdio import escape_unprintable\nescape_unprintable()\nprint('Caf\\u00e9')\n"
+    code = "from jobrunner.cli.output.stdio import escape_unprintable\nescape_unprintable()\nprint('Caf\\u00e9')\n"
     answer = subprocess.run(
         [sys.executable, "-c", code],
         capture_output=True,
@@ -95,7 +95,7 @@ def test_broken_stdout_pipe_is_not_failure(unread: TextIO, monkeypatch: pytest.M
 def test_controls_are_escaped_on_a_terminal_but_not_in_a_pipe() -> None:
     code = """if True:
         import sys
-        from jobrunner.cli.stdio import guard_streams, users_own_output
+        from jobrunner.cli.output.stdio import guard_streams, users_own_output
         guard_streams()
         print("a\\x1b[7m", flush=True)
         for byte in b"\\xc2\\x9b\\n":

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job
-from jobrunner.api.shipping.pickling import pack_job
 from jobrunner.cli.target import load_target
 from jobrunner.errors import SpecError
-from jobrunner.planner.code_bundle import open_code
-from jobrunner.runtime.loading.importing import serve_modules
+from jobrunner.shipping.bundle import open_code
+from jobrunner.shipping.loading.importing import serve_modules
+from jobrunner.shipping.packing.pickling import pack_job
 
 GOOD = "from jobrunner import Job\ndef split(line):\n    return [(line, HERE)]\nHERE = 3\njob = Job(map=split)\n"
 

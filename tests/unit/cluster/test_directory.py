@@ -20,10 +20,10 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.local import ignored_options
 from jobrunner.consensus.storage.store import read_identity
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.host import same_pid_space, this_host
+from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.rpc.server import bind
 from jobrunner.spec.settings import ClusterSection, RaftSection, Settings
-from jobrunner.system import process_alive, process_started
+from jobrunner.system.portable import process_alive, process_started
 
 
 def make(path: Path, masters: int = 3) -> ClusterDir:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner import Job
-from jobrunner.cli.present import ray_lines, ray_object
+from jobrunner.cli.output.present import ray_lines, ray_object
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, ClusterFile, Daemon
 from jobrunner.cluster.ray import head

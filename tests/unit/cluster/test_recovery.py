@@ -16,7 +16,7 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.master.group.backup import state_of
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.spec.settings import ClusterSection, Settings
-from jobrunner.system import process_started
+from jobrunner.system.portable import process_started
 from jobrunner.worker.directory import open_directory
 from tests.support.master_logs import NOW_MS, write_log
 

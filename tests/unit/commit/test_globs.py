@@ -11,7 +11,6 @@ from typing import Any
 import fsspec
 import pytest
 
-from jobrunner.api.input_check import check_directories
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.paths import hidden_name, part_name
 from jobrunner.commit.reader import open_output
@@ -19,12 +18,13 @@ from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
 from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.formats.outputs import describe, writing
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import FileRange, InputPlan, OutputPlan
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.object_store import Kind
+from jobrunner.submission.input_check import check_directories
 from tests.support.commit_fixtures import (
     FaultyDisk,
     beside,

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from jobrunner import SpecError, open_output
-from jobrunner.api.input_check import check_directories
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.checks import check_output
 from jobrunner.commit.listing import LISTING
@@ -19,6 +18,7 @@ from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.object_store import Kind
+from jobrunner.submission.input_check import check_directories
 from tests.support import commit_fixtures
 from tests.support.stores import jobs as store_jobs
 from tests.support.stores.fakes import FakeStore

@@ -16,12 +16,12 @@ from jobrunner.commit.opening import open_output
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.arrow_ipc import Arrow
-from jobrunner.formats.csv import Csv
-from jobrunner.formats.jsonl import JsonLines
 from jobrunner.formats.outputs import writing
-from jobrunner.formats.parquet import Parquet
-from jobrunner.formats.text import Text, unescaped
+from jobrunner.formats.tabular.arrow_ipc import Arrow
+from jobrunner.formats.tabular.parquet import Parquet
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.jsonl import JsonLines
+from jobrunner.formats.textual.text import Text, unescaped
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import OutputPlan

@@ -136,7 +136,7 @@ def test_input_lists_and_braces_are_expanded() -> None:
 
 def test_front_ends_are_imported_only_when_used() -> None:
     code = (
-        "import jobrunner.cli.app, jobrunner.api.run, sys; jobrunner.cli.app.make_app(); "
+        "import jobrunner.cli.app, jobrunner.launch.run, sys; jobrunner.cli.app.make_app(); "
         "assert not [name for name in sys.modules if name.startswith(('jobrunner.compat', 'mrjob'))]; "
         "import jobrunner.compat.streaming; assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
     )

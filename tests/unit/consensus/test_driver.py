@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.clock import SystemClock
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Append, Entry, EntryKind, Heartbeat, encode_message
@@ -14,6 +13,7 @@ from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import Store
 from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import MemberId
+from jobrunner.system.clock import SystemClock
 from tests.support.consensus_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
 LONG_TIMEOUTS = ConsensusSettings(

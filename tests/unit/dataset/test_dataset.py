@@ -19,13 +19,13 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.api.map_tasks import fills_slots
-from jobrunner.api.resume import JobCodeFingerprints
-from jobrunner.api.shipping.pickling import pack_job, snapshot_of, step_codes
 from jobrunner.dataset import columnar, grouping, joins
-from jobrunner.planner.code_bundle import pickle_code
-from jobrunner.runtime.loading.process_reuse import may_leave_state
+from jobrunner.resume.submitter.resumption import JobCodeFingerprints
+from jobrunner.shipping.bundle import pickle_code
+from jobrunner.shipping.loading.process_reuse import may_leave_state
+from jobrunner.shipping.packing.pickling import pack_job, snapshot_of, step_codes
 from jobrunner.storage.blobs import Spools
+from jobrunner.submission.map_tasks import fills_slots
 
 ORDERS = [
     {"customer": "ann", "cents": 5},

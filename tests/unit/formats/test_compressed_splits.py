@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from jobrunner import Csv, Parquet, Text
-from jobrunner.api.input_check import split_compressed
 from jobrunner.errors import BadInput
 from jobrunner.formats.encoding import estimate_text_bytes
 from jobrunner.formats.inputs import open_file_range
@@ -26,6 +25,7 @@ from jobrunner.planner.build import plan_splits
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import stat_input
+from jobrunner.submission.input_check import split_compressed
 
 TEXT = random.Random(1).randbytes(20_000).hex("\n", 10).encode()
 CODECS: dict[str, Callable[[bytes], bytes]] = {"gzip": gzip.compress, "bz2": bz2.compress, "xz": lzma.compress}
@@ -59,7 +59,7 @@ rows = st.builds(lambda *parts: b"%s,%s%s" % parts, fields, fields, st.sampled_f
 @given(st.lists(rows, max_size=8), st.lists(st.integers(0, 99), max_size=4), st.integers(1, 200), st.booleans())
 @example([b'x,"1,2\n3,4\n5,6\n7,8\n"\n', b"y,z\n"], list(range(99)), 40, False)
 def test_csv_ranges_give_each_row_once(rows: list[bytes], cuts: list[int], text_bytes: int, batches: bool) -> None:
-    with TemporaryDirectory() as directory, patch("jobrunner.formats.lines.LIST_BYTES", 3):
+    with TemporaryDirectory() as directory, patch("jobrunner.formats.textual.lines.LIST_BYTES", 3):
         file = stored(Path(directory, "in"), gzip.compress(b'\xef\xbb\xbfa,"b\nc"\n' + b"".join(rows)))
         split = replace(file, ranges=2, text_bytes=text_bytes)
         assert outcome(split, Csv(), cuts, batches=batches) == outcome(file, Csv(), [], batches=batches)

@@ -15,8 +15,6 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.api.shipping.pickling import _custom_formats
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.manifest import Manifest, encode_manifest, listed_names
 from jobrunner.errors import BadInput
 from jobrunner.formats import inputs, registry
@@ -24,9 +22,11 @@ from jobrunner.formats.outputs import writing
 from jobrunner.formats.registry import BUILT_IN, describe_format, load_format, output_format, stored_format
 from jobrunner.protocol.values import EndCause
 from jobrunner.runtime.user_code import describe_failure
+from jobrunner.shipping.packing.pickling import _custom_formats
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import FileRange, FormatEntry, InputPlan, OutputPlan
 from jobrunner.storage.filesystem import stat_input
+from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
 from tests.support.format_io import record_batches, record_lists
 
@@ -316,7 +316,7 @@ def test_plan_describes_built_in_format_by_name_and_options() -> None:
 def test_class_name_in_manifest_is_never_imported() -> None:
     """Write access to a manifest must not allow code execution in its readers."""
     with pytest.raises(jr.SpecError, match=r"open_output\(url, format="):
-        stored_format(FormatEntry("main", "class:jobrunner.formats.text:Text"), "part-00000.txt")
+        stored_format(FormatEntry("main", "class:jobrunner.formats.textual.text:Text"), "part-00000.txt")
 
 
 def test_format_option_is_not_mistaken_for_listed_file() -> None:

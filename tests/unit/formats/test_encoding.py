@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.csv import Csv
 from jobrunner.formats.encoding import check_encoding, is_splittable
 from jobrunner.formats.inputs import InputFormat, ReadContext
-from jobrunner.formats.jsonl import JsonLines
-from jobrunner.formats.text import Text, encode_text
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.jsonl import JsonLines
+from jobrunner.formats.textual.text import Text, encode_text
 from jobrunner.functions.keys import encode_key
 from jobrunner.planner.build import plan_splits
 from jobrunner.shuffle.map_side.batch_rows import column_keys

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from jobrunner.errors import BadInput, SpecError
+from jobrunner.formats.binary.sequence import SequenceFile, read_header
 from jobrunner.formats.inputs import InputFormat
-from jobrunner.formats.sequence import SequenceFile, read_header
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.compression import BadCompression
 from tests.support.format_io import record_batches, record_lists

@@ -18,13 +18,13 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Csv, Job, Parquet, SpecError
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.errors import BadInput
 from jobrunner.formats.registry import load_format
 from jobrunner.planner.plan import JobPlan, decode_plan, encode_plan
 from jobrunner.spec.load import resolve_settings
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import RangedFile, open_filesystem, read_range
+from jobrunner.submission.prepare import make_request, prepare
 from tests.support.format_io import record_batches, record_lists
 
 LINES = [f"line {number}" for number in range(100)]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import InputChanged, RecordReader, open_file_range
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.text import Text
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.filesystem import stat_info
@@ -57,7 +57,7 @@ def expected(data: bytes) -> list[bytes]:
 def test_ranges_covering_file_yield_each_line_exactly_once(parts: list[bytes], cuts: list[int], block: int) -> None:
     """A line that spans a boundary must not be lost, duplicated or cut in two."""
     data = b"".join(parts)
-    with TemporaryDirectory() as directory, patch("jobrunner.formats.lines.BLOCK_BYTES", block):
+    with TemporaryDirectory() as directory, patch("jobrunner.formats.textual.lines.BLOCK_BYTES", block):
         path = Path(directory, "x")
         path.write_bytes(data)
         borders = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
@@ -98,7 +98,7 @@ def test_overlong_line_error_reports_position(tmp_path: Path, block: int, before
     """Such a line could exhaust the slot's memory."""
     path = tmp_path / "x"
     path.write_bytes(before + b"a" * 64 + b"\nshort\n")
-    with patch("jobrunner.formats.lines.BLOCK_BYTES", block):
+    with patch("jobrunner.formats.textual.lines.BLOCK_BYTES", block):
         assert len([line for chunk in reader(path, limit=64) for line in chunk][-2]) == 64
         with pytest.raises(BadInput, match=r"line_bytes_max = 63") as caught:
             list(reader(path, limit=63))

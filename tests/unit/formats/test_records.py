@@ -8,10 +8,10 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Csv, JsonLines, Text
-from jobrunner.arrow import NoPythonValue, python_values
+from jobrunner.encoding.arrow import NoPythonValue, python_values
 from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, ReadContext, dicts_of, open_range, read_whole
-from jobrunner.formats.lines import LIST_BYTES
+from jobrunner.formats.textual.lines import LIST_BYTES
 from jobrunner.storage.filesystem import stat_input
 
 

@@ -22,7 +22,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import CommitRefused, TaskError
-from jobrunner.formats.rows import RowBuffer
+from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.storage.partition_columns import partition_directory
 from jobrunner.testing import run_inline

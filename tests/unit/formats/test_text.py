@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.text import TextWriter, format_text, json_default
+from jobrunner.formats.textual.text import TextWriter, format_text, json_default
 
 
 def text(*pairs: Any) -> bytes:

@@ -14,7 +14,6 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Each, Fatal, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, task, whole_split
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.user_function import prepare_map
@@ -22,6 +21,7 @@ from jobrunner.ids import AttemptId, StageName, job_id_from_number
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.spec.load import resolve_settings
+from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
 
 ATTEMPT = AttemptId(job_id_from_number(0), StageName("map"), 0, 0)

@@ -24,13 +24,13 @@ from jobrunner import (
     open_output,
     whole_split,
 )
-from jobrunner.api.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.functions.keys import encode_key, encode_keys
 from jobrunner.functions.total_order import cut_order, cut_points
 from jobrunner.shuffle.kernels.columns import compose
 from jobrunner.shuffle.kernels.sorting import sort_order
 from jobrunner.spec.load import resolve_settings
+from jobrunner.submission.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
+from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
 
 keys = st.lists(st.binary(max_size=3), max_size=30)

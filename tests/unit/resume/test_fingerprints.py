@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.api.shipping.pickling import pack_job
+from jobrunner.shipping.packing.pickling import pack_job
 from tests.support.resumable import Project, project  # noqa: F401 - a fixture
 
 FLOW = """

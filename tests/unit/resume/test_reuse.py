@@ -17,10 +17,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Job, read_text
-from jobrunner.api.shipping.stage_fingerprint import JobFingerprinter
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.resume.stores import checkpoint_store, scope_of
-from jobrunner.runtime import opened_files
+from jobrunner.resume.submitter.stage_fingerprint import JobFingerprinter
+from jobrunner.resume.task import opened_files
 from jobrunner.storage.urls import canonical_url
 from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 

@@ -13,8 +13,8 @@ import pytest
 
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.errors import Unavailable
-from jobrunner.files import RealFiles
 from jobrunner.spec.settings import Settings
+from jobrunner.system.files import RealFiles
 from tests.support.rpc_fakes import SETTINGS, TOKEN, EchoRequest, Recorder, dial, run, serving, until
 
 HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request head.

@@ -17,18 +17,18 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
-from jobrunner.formats.text import Text, TextWriter
+from jobrunner.formats.textual.text import Text, TextWriter
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.shipping.bundle import StepCode
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import OutputSection
 from tests.support.shuffle_pipeline import key_order, model

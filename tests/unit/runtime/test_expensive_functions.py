@@ -15,11 +15,11 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Count, Job, SpecError, Step, Sum, TotalOrder, batch, counter, param, whole_split
-from jobrunner.api.resume import JobCodeFingerprints
-from jobrunner.api.shipping.pickling import pack_job, snapshot_of
 from jobrunner.functions.user_function import BadResult
+from jobrunner.resume.submitter.resumption import JobCodeFingerprints
 from jobrunner.runtime.async_calls import ITEMS_MAX, WINDOW_FACTOR
 from jobrunner.runtime.user_code import original_error
+from jobrunner.shipping.packing.pickling import pack_job, snapshot_of
 from jobrunner.testing import run_inline
 
 NUMBERS = list(range(40))

@@ -10,9 +10,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Count, Distinct, Job, Mean, Sum, from_items
-from jobrunner.formats import tables
 from jobrunner.formats.outputs import BadOutput, StoredPart, writing
 from jobrunner.formats.registry import output_format
+from jobrunner.formats.tabular import tables
 from jobrunner.functions.keys import UnsupportedKey, encode_key, encode_keys
 from jobrunner.functions.reducers import BadValue
 from jobrunner.spec.plan_values import InputFile, OutputPlan

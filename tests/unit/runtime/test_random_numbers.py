@@ -7,15 +7,15 @@ import sys
 import numpy as np
 import pytest
 
+from jobrunner.functions.random_numbers import drawn_generators, seed_task
 from jobrunner.ids import JobId, StageName, TaskId
-from jobrunner.runtime.random_numbers import drawn_generators, seed_task
 
 _TASK = "TaskId(JobId('j-1'), StageName('map'), {}), (1, 2)"
 
 
 def _drawn_in_a_fresh_process(program: str) -> str:
     lines = (
-        "from jobrunner.runtime.random_numbers import seed_task",
+        "from jobrunner.functions.random_numbers import seed_task",
         "from jobrunner.ids import JobId, StageName, TaskId",
         program,
     )

@@ -7,9 +7,9 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Each, Job, SpecError, Sum, TotalOrder, batch, whole_split
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.runtime.user_code import UserCodeError
 from jobrunner.spec.load import resolve_settings
+from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
 from tests.support.map_fakes import mapped
 

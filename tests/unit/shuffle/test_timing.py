@@ -1,6 +1,6 @@
 """Measuring and reporting the phases of an attempt."""
 
-from jobrunner.cli.present import status_text
+from jobrunner.cli.output.present import status_text
 from jobrunner.protocol.client import JobState, phases_of, without_phases
 from jobrunner.protocol.views import PhaseView, job_view
 from jobrunner.shuffle.timing import Stopwatch

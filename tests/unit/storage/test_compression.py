@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.formats.csv import Csv
 from jobrunner.formats.outputs import writing
-from jobrunner.formats.text import Text
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.formats.textual.text import Text
 from jobrunner.planner.build import plan_splits
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
 from jobrunner.storage import compression

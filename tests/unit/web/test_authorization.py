@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import pytest
 
 from jobrunner.errors import Denied, SpecError
-from jobrunner.web.authorization import ANONYMOUS, Authorizer, Caller, GrantKind, WebRole, check_user
+from jobrunner.web.access.authorization import ANONYMOUS, Authorizer, Caller, GrantKind, WebRole, check_user
 from tests.support.web_fakes import NOW, SECRET, bearer, make_authorizer, token
 
 

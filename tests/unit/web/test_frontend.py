@@ -11,11 +11,11 @@ import pytest
 from aiohttp import web
 
 from jobrunner.errors import SpecError
-from jobrunner.host import ui_address
+from jobrunner.protocol.host import ui_address
 from jobrunner.spec.settings import WebSection
-from jobrunner.web.authorization import COOKIE_S, Caller, GrantKind, WebRole
-from jobrunner.web.frontend import HEADERS, FrontEnd, HealthCheck, UiServer
-from jobrunner.web.rest import TABLE
+from jobrunner.web.access.authorization import COOKIE_S, Caller, GrantKind, WebRole
+from jobrunner.web.api.rest import TABLE
+from jobrunner.web.servers.frontend import HEADERS, FrontEnd, HealthCheck, UiServer
 from jobrunner.web.static_files import read_static_files
 from tests.support.rpc_fakes import run
 from tests.support.web_fakes import NOW, SECRET, bearer, make_authorizer, token

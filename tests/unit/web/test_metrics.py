@@ -10,18 +10,18 @@ import pytest
 from prometheus_client.openmetrics.exposition import generate_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-from jobrunner.clock import DurationCounts
 from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage, Members, RoleName
 from jobrunner.errors import NotLeader
 from jobrunner.ids import Epoch, JobId, MemberId
 from jobrunner.master.state.model import NAMES_MAX, EndedTotals
 from jobrunner.protocol.client import ClusterInfo, ConsensusInfo, JobState, MasterInfo, WorkerInfo
 from jobrunner.spec.settings import ClusterSection, Settings, WebSection
-from jobrunner.web.authorization import Caller, WebRole
-from jobrunner.web.master_metrics import master_metrics
-from jobrunner.web.metrics import _Collected
-from jobrunner.web.rest import get_targets
-from jobrunner.web.routes import NoParameters
+from jobrunner.system.clock import DurationCounts
+from jobrunner.web.access.authorization import Caller, WebRole
+from jobrunner.web.api.rest import get_targets
+from jobrunner.web.api.routes import NoParameters
+from jobrunner.web.monitoring.master_metrics import master_metrics
+from jobrunner.web.monitoring.metrics import _Collected
 from tests.support.fake_cluster import JOB, FakeCluster
 
 UNITS = ("_seconds", "_bytes", "_info", "_index", "_total", "_count", "_sum", "_bucket")

@@ -8,8 +8,8 @@ import pytest
 from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import HistoryEvent, JobHistory, JobState
 from jobrunner.protocol.views import Changes, GetChanges, JobChange
-from jobrunner.web.app import EncodedResponse, ResponseCache
-from jobrunner.web.events import EventBatch, batch_after
+from jobrunner.web.api.app import EncodedResponse, ResponseCache
+from jobrunner.web.api.events import EventBatch, batch_after
 from tests.support.cli_fakes import JOB
 from tests.support.web_fakes import FakeSource
 

@@ -14,12 +14,12 @@ from aiohttp.test_utils import make_mocked_request
 from jobrunner.ids import JobId
 from jobrunner.protocol.client import ExternalLockStatus, JobState, KillJob
 from jobrunner.protocol.views import Changes, JobChange
-from jobrunner.web.app import BUSY_MAX, App
-from jobrunner.web.authorization import Caller, WebRole
-from jobrunner.web.events import events_of
-from jobrunner.web.openapi import document
-from jobrunner.web.rest import TABLE
-from jobrunner.web.trace import Bar, Tracks
+from jobrunner.web.access.authorization import Caller, WebRole
+from jobrunner.web.api.app import BUSY_MAX, App
+from jobrunner.web.api.events import events_of
+from jobrunner.web.api.openapi import document
+from jobrunner.web.api.rest import TABLE
+from jobrunner.web.api.trace import Bar, Tracks
 from tests.support.cli_fakes import JOB, FakeMasters, failed_attempt, status_of
 from tests.support.web_fakes import FakeSource
 
@@ -83,7 +83,7 @@ def test_errors_have_status_kind_and_detail() -> None:
 
 
 def test_committed_openapi_document_matches_routes() -> None:
-    """Clients are generated from it. To update it, run `python -m jobrunner.web.rest docs/openapi.json`."""
+    """Clients are generated from it. To update it, run `python -m jobrunner.web.api.rest docs/openapi.json`."""
     assert json.loads((ROOT / "docs/openapi.json").read_text()) == json.loads(document(TABLE))
 
 
@@ -153,7 +153,7 @@ def test_overlapping_attempts_get_separate_tracks() -> None:
 
 def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit protects the master's other work. Requests waiting for a worker's log do not count towards it."""
-    monkeypatch.setattr("jobrunner.web.app._BUSY_S", 0.01)
+    monkeypatch.setattr("jobrunner.web.api.app._BUSY_S", 0.01)
 
     async def main() -> None:
         source, release = with_job(), asyncio.Event()

@@ -14,7 +14,6 @@ import pyarrow
 import pytest
 
 from jobrunner.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
-from jobrunner.files import write_atomically
 from jobrunner.formats.inputs import BadRecord, InputChanged
 from jobrunner.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
 from jobrunner.functions.reducers import BadValue
@@ -25,6 +24,7 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.runtime import ipc as wire
 from jobrunner.runtime import user_code
 from jobrunner.shuffle.map_side.buffer import take_some
+from jobrunner.system.files import write_atomically
 from jobrunner.worker import directory as files
 from jobrunner.worker.logs import AttemptLog, log_directory, prune_logs, read_log
 from jobrunner.worker.process import slot

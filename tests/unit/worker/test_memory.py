@@ -14,10 +14,10 @@ import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, s
 from jobrunner import param
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import Token
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Failed, MapDone
-from jobrunner.system import machine_bytes
+from jobrunner.shipping.bundle import StepCode
+from jobrunner.system.portable import machine_bytes
 from jobrunner.worker import resources
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.resources import GRACE_S, MemoryWatch, Watched

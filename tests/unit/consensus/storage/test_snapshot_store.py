@@ -15,8 +15,8 @@ from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, decode
 from jobrunner.consensus.storage.snapshot_store import KEPT_BYTES_MIN, newest_snapshot, write_snapshot
 from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.files import RealFiles
 from jobrunner.ids import MemberId
+from jobrunner.system.files import RealFiles
 from tests.support.consensus_drivers import Group, add, until
 from tests.support.consensus_group import load_log
 from tests.support.faulty_files import FaultyDisk, FaultyFiles, PowerCut

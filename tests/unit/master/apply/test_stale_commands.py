@@ -22,7 +22,6 @@ from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import NotLeader, SessionEnded, UnknownJob
-from jobrunner.files import File, RealFiles
 from jobrunner.ids import AttemptId, Epoch, MemberId, SessionId, Token
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
@@ -43,6 +42,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.rpc.channel import Channel
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
+from jobrunner.system.files import File, RealFiles
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 from tests.support.lock_cluster import LockCluster, MasterStub, run
 

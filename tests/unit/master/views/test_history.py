@@ -2,7 +2,7 @@
 
 import pytest
 
-from jobrunner.cli.present import history_text, lock_history_text, of_attempt
+from jobrunner.cli.output.present import history_text, lock_history_text, of_attempt
 from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, ClientId, TaskId, Token
 from jobrunner.master.state.commands import EndSession

@@ -4,7 +4,6 @@ from itertools import pairwise
 
 import msgspec
 
-from jobrunner.clock import DurationCounts
 from jobrunner.ids import SessionId, job_id_from_number
 from jobrunner.master.group.membership import group_changes
 from jobrunner.master.leader.controller import Controller, LeaderLimits
@@ -17,6 +16,7 @@ from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns,
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
 from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
+from jobrunner.system.clock import DurationCounts
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
 
 

@@ -15,7 +15,6 @@ from jobrunner.errors import SpecError
 from jobrunner.functions.context import counter, param, task
 from jobrunner.functions.reducers import Count, Each, Sum
 from jobrunner.ids import SessionId
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.protocol.client import without_phases
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -29,6 +28,7 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
+from jobrunner.shipping.bundle import StepCode
 from jobrunner.worker.core import slots
 from jobrunner.worker.daemon import agent
 from jobrunner.worker.process import pool

@@ -15,10 +15,10 @@ import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, s
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.functions.context import param, task
 from jobrunner.functions.reducers import Sum
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone
 from jobrunner.rpc.server import bind
+from jobrunner.shipping.bundle import StepCode
 from jobrunner.worker.daemon.agent import run_worker_process
 from jobrunner.worker.process.forkserver import start_fork_server
 from tests.support.worker_fakes import FakeJob, FakeMaster, agent_config, alive, until

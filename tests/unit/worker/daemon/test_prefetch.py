@@ -12,10 +12,10 @@ import pytest
 
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import AttemptId, Hash, StageName, Token, job_id_from_number
-from jobrunner.planner.code_bundle import StepCode
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Failed, Start
 from jobrunner.runtime import ipc
+from jobrunner.shipping.bundle import StepCode
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.slot import SlotProcess
 from tests.support.worker_fakes import Cluster

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from jobrunner import Job, Sum
-from jobrunner.api.submission import make_request, prepare
 from jobrunner.commit.registry import committer_for
 from jobrunner.formats.inputs import changed
 from jobrunner.ids import AttemptId, Hash, StageName, Token
@@ -23,6 +22,7 @@ from jobrunner.protocol.worker import Start
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage import mounts
+from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.worker.process import commit_task
 
 ALL = 0b111

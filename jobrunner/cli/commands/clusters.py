@@ -1,0 +1,300 @@
+"""The `cluster` subcommands, and the `master` and `worker` daemon commands."""
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from jobrunner.cli.connect import ClusterOptions, locate, open_client, settings_of
+from jobrunner.cli.options import ConfigOpt, DirOpt, JsonOpt, SetOpt, SlotsOpt, StaleOpt, takes_cluster
+from jobrunner.client.cluster_connection import HOME
+from jobrunner.errors import SpecError
+
+if TYPE_CHECKING:
+    from jobrunner.cluster.ray.launch import RayStatus
+    from jobrunner.spec.settings import Settings
+
+cluster = typer.Typer(
+    help="Start, inspect and stop a cluster.\n\n\b\nExample:\n  jobrunner cluster up;  jobrunner cluster status",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+
+@cluster.command("up")
+def up(
+    directory: DirOpt = None,
+    masters: Annotated[
+        int | None, typer.Option("--masters", metavar="N", help="Number of masters.  [default: 3]")
+    ] = None,
+    workers: Annotated[
+        int | None, typer.Option("--workers", metavar="N", help="Number of workers.  [default: 2]")
+    ] = None,
+    slots: SlotsOpt = None,
+    config: ConfigOpt = None,
+    sets: SetOpt = None,
+    ray: Annotated[bool, typer.Option("--ray", help="Run the daemons on Ray, which restarts them on failure.")] = False,
+    ray_address: Annotated[
+        str | None, typer.Argument(metavar="[ADDRESS]", help="Ray address (host:port) for --ray.  [default: local]")
+    ] = None,
+) -> None:
+    """Start a local cluster in the background.
+
+    Returns once the cluster accepts jobs. Masters and workers keep running until `jobrunner cluster down`.
+
+    Run the command again to restart daemons that have died or to add workers. All other settings of an existing cluster
+    are unchanged. If a worker fails to start, the others keep running and the error points to its log.
+
+    \b
+    Examples:
+      jobrunner cluster up                           3 masters and 2 workers, in ./.jobrunner
+      jobrunner cluster up --dir /var/lib/jr --workers 4 --slots 2
+      jobrunner cluster up --ray                     on the local Ray, started if needed
+      jobrunner cluster up --ray head:6379 --workers 8
+    """
+    if ray_address is not None and not ray:
+        raise SpecError(f"cluster up: found {ray_address!r}, allowed: options only (--dir DIR names the directory)")
+    from jobrunner.cluster.local import cluster_up, ignored_options
+
+    home = directory or HOME
+    existing = home / "cluster.toml"
+    file = config or (existing if existing.is_file() else None)
+    sets = list(sets or ())
+    sets += [] if masters is None else [f"cluster.masters={masters}"]
+    sets += [] if workers is None else [f"cluster.workers={workers}"]
+    if slots is not None and slots < 1:
+        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
+    settings = settings_of(ClusterOptions(), config=file, sets=sets)
+    if ray:
+        _up_on_ray(home, ray_address or "", settings, slots)
+        return
+    started = cluster_up(home, settings, workers=settings.cluster.workers, slots=slots)
+    for line in ignored_options(started, settings, workers=workers, slots=slots):
+        print(f"the existing cluster keeps its settings: {line}", file=sys.stderr)
+    print(f"cluster {started.cluster_id} accepts jobs; its directory is {home}", file=sys.stderr)
+    print(",".join(started.addresses))
+
+
+def _up_on_ray(home: Path, address: str, settings: "Settings", slots: int | None) -> None:
+    from jobrunner.cluster.ray.launch import ray_up
+
+    workers = settings.cluster.workers
+    started, warnings = ray_up(home, address, settings, workers=workers, slots=slots or settings.worker.slots or 1)
+    for line in warnings:
+        print(f"warning: {line}", file=sys.stderr)
+    print(f"cluster {started.cluster_id} accepts jobs on Ray; its directory is {home}", file=sys.stderr)
+    print(",".join(started.addresses))
+
+
+@cluster.command("status")
+@takes_cluster
+def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
+    """Show masters, quorums, workers and job counts.
+
+    \b
+    Examples:
+      jobrunner cluster status
+      jobrunner cluster status --json | jq .leader
+    """
+    from jobrunner.cli.output.present import cluster_object, cluster_text, to_json
+
+    ray = _ray_status(where)  # Do this first: it also discovers masters that Ray has moved to other nodes.
+    with open_client(where) as client:
+        info = client.cluster(stale=stale)
+    print(to_json(cluster_object(info, ray)) if as_json else cluster_text(info, ray))
+
+
+def _ray_status(where: ClusterOptions) -> "RayStatus | None":
+    """Return the status of the cluster's Ray actors, or None if it is not on Ray or has no directory."""
+    from jobrunner.cluster.directory import ClusterDir
+
+    try:
+        directory = locate(where).directory
+        cluster = ClusterDir.read(directory) if directory else None
+    except SpecError:
+        return None  # `open_client` raises this error again, with more detail.
+    if cluster is None or cluster.file.ray is None:
+        return None
+    from jobrunner.cluster.ray.launch import ray_status
+
+    return ray_status(cluster)
+
+
+@cluster.command("down")
+def down(directory: DirOpt = None) -> None:
+    """Stop a cluster.
+
+    Running jobs are not lost: they resume when `jobrunner cluster up` restarts the cluster.
+
+    \b
+    Example:
+      jobrunner cluster down --dir /var/lib/jr
+    """
+    from jobrunner.cluster.local import cluster_down
+
+    home = directory or HOME
+    if not home.is_dir():
+        raise SpecError(f"--dir: no cluster directory {str(home)!r}")
+    from jobrunner.cluster.directory import ClusterDir
+
+    if ClusterDir.read(home).file.ray is not None:
+        from jobrunner.cluster.ray.launch import ray_down
+
+        lines = ray_down(home)
+    else:
+        lines = cluster_down(home)
+    for line in lines or ["nothing was running"]:
+        print(line, file=sys.stderr)
+
+
+@cluster.command("init")
+def init(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Cluster directory to create.")],
+    addresses: Annotated[
+        list[str],
+        typer.Option("--address", metavar="HOST:PORT", help="Master address. Repeat for each of 1, 3 or 5 masters."),
+    ],
+    slots: SlotsOpt = None,
+    config: ConfigOpt = None,
+    sets: SetOpt = None,
+) -> None:
+    """Create the files for a multi-machine cluster.
+
+    Nothing is started. Copy DIR, and the certificates named in the settings, to the same path on every machine. Then
+    run `jobrunner master` and `jobrunner worker` under systemd or another service manager.
+
+    Prints the masters' quorums and the failures that they survive. `cluster.consensus` and `cluster.commit_quorum`
+    cannot be changed later.
+
+    \b
+    Example:
+      jobrunner cluster init /etc/jobrunner --config my.toml --address a:7100 --address b:7100 --address c:7100
+      jobrunner master --config /etc/jobrunner/cluster.toml --id 0 --init       on machine a; 1 on b, 2 on c
+      jobrunner worker --config /etc/jobrunner/cluster.toml --host a
+    """
+    from jobrunner.cli.output.present import consensus_text
+    from jobrunner.client.client import parse_addresses
+    from jobrunner.cluster.directory import create_cluster_dir
+    from jobrunner.master.config import consensus_info
+    from jobrunner.protocol.cluster import consensus_view
+
+    parsed = parse_addresses(addresses)
+    if len(set(parsed)) < len(parsed):
+        raise SpecError(f"--address: found {', '.join(addresses)}, allowed: a distinct address for each master")
+    settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
+    if slots is not None and slots < 1:
+        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
+    made = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
+    print(consensus_text(consensus_view(consensus_info(settings.cluster, len(parsed)))), file=sys.stderr)
+    print(f"cluster {made.cluster_id}: copy {directory} to its machines, and start its daemons there", file=sys.stderr)
+
+
+@cluster.command("certificates")
+def certificates(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory for ca.pem, ca.key, cert.pem, key.pem.")],
+) -> None:
+    """Create TLS certificates for a multi-machine cluster.
+
+    Prints the lines to add to the cluster's settings file. Every cluster and client machine needs ca.pem, cert.pem and
+    key.pem. Store ca.key separately: it can sign new certificates.
+
+    \b
+    Example:
+      jobrunner cluster certificates /etc/jobrunner/tls
+    """
+    from jobrunner.cluster.certificates import make_certificates
+
+    made = make_certificates(directory)
+    print(f'[cluster]\ntls_ca = "{made.ca}"\ntls_cert = "{made.cert}"\ntls_key = "{made.key}"')
+
+
+BindOpt = Annotated[
+    str | None,
+    typer.Option(
+        "--bind",
+        metavar="ADDRESS[:PORT]",
+        help="Address to listen on, such as 0.0.0.0 or :: for all interfaces.  [default: the advertised address]",
+    ),
+]
+
+
+def master(
+    config: Annotated[
+        Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
+    ],
+    slot: Annotated[int, typer.Option("--id", metavar="N", help="Master id: 0, 1, 2 ...")],
+    init: Annotated[
+        bool,
+        typer.Option("--init", help="If there is no local log, bootstrap a new group or join the running one."),
+    ] = False,
+    join: Annotated[
+        bool,
+        typer.Option("--join", help="If there is no local log, join the running group."),
+    ] = False,
+    bind: BindOpt = None,
+) -> None:
+    """Run one master in the foreground.
+
+    Intended for a service manager such as systemd, where you should always pass --init. On first start, the masters
+    wait for each other. If a machine later loses its disk, its master automatically replicates the log from the others
+    and replaces the lost member.
+
+    \b
+    Examples:
+      jobrunner master --config /var/lib/jr/cluster.toml --id 0 --init
+      jobrunner master --config /var/lib/jr/cluster.toml --id 3 --join      add a master to a running cluster
+      jobrunner master --config /var/lib/jr/cluster.toml --id 0 --init --bind 0.0.0.0      behind NAT
+    """
+    if init and join:
+        raise SpecError("--init and --join: found both, allowed: one of them")
+    from jobrunner.cluster.daemons import run_master
+
+    raise typer.Exit(run_master(config if init else _daemon_config(config), slot, init=init, join=join, bind=bind))
+
+
+def worker(
+    config: Annotated[
+        Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
+    ],
+    number: Annotated[
+        int | None,
+        typer.Option("--id", metavar="N", help="Use DIR/worker-N.  [default: an unused directory]"),
+    ] = None,
+    host: Annotated[
+        str | None,
+        typer.Option(
+            "--host",
+            metavar="HOST[:PORT]",
+            help="Address advertised to other machines.  [default: this machine's address on the route to the masters]",
+        ),
+    ] = None,
+    port: Annotated[
+        int | None, typer.Option("--port", metavar="N", help="Port to listen on.  [default: any free port]")
+    ] = None,
+    bind: BindOpt = None,
+    slots: Annotated[
+        int | None, typer.Option("--slots", metavar="N", help="Concurrent attempts.  [default: number of CPUs]")
+    ] = None,
+) -> None:
+    """Run one worker in the foreground.
+
+    Intended for a service manager such as systemd. Options override environment variables such as
+    JOBRUNNER_WORKER__PORT, which override [worker] in cluster.toml.
+
+    \b
+    Examples:
+      jobrunner worker --config /var/lib/jr/cluster.toml
+      jobrunner worker --config /var/lib/jr/cluster.toml --host node7 --port 7200      behind a firewall
+      jobrunner worker --config /var/lib/jr/cluster.toml --host gateway:17200 --bind 0.0.0.0 --port 7200      behind NAT
+    """
+    from jobrunner.cluster.daemons import run_worker
+
+    options = {"host": host, "port": port, "bind": bind, "slots": slots}
+    raise typer.Exit(run_worker(_daemon_config(config), number, options))
+
+
+def _daemon_config(path: Path) -> Path:
+    if not path.is_file():
+        raise SpecError(f"--config: no file {str(path)!r}")
+    return path

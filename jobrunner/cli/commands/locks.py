@@ -1,0 +1,188 @@
+"""The `lock`, `locks` and `locks release` commands."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import FrameType
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from jobrunner.cli.connect import ClusterOptions, open_client
+from jobrunner.cli.options import JsonOpt, takes_cluster
+from jobrunner.errors import LockLost, SpecError
+
+if TYPE_CHECKING:
+    from jobrunner.client.locks import Lock
+
+TOKEN_VARIABLE = "JOBRUNNER_LOCK_TOKEN"
+_POLL_S = 0.02
+_FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+
+NameArg = Annotated[
+    str, typer.Argument(metavar="NAME", help="Lock name, such as warehouse/orders.", show_default=False)
+]
+
+
+@takes_cluster
+def lock(
+    where: ClusterOptions,
+    name: NameArg,
+    command: Annotated[
+        list[str], typer.Argument(metavar="COMMAND...", help="The program to run, after `--`.", show_default=False)
+    ],
+    ttl: Annotated[
+        float | None,
+        typer.Option(
+            "--ttl", metavar="S", help="Kill COMMAND if the masters are unreachable for S seconds.  [default: 10]"
+        ),
+    ] = None,
+    wait: Annotated[
+        float | None,
+        typer.Option("--wait", metavar="S", help="Wait at most S seconds for the lock.  [default: no limit]"),
+    ] = None,
+    shared: Annotated[bool, typer.Option("--shared", help="Share the lock with other --shared holders.")] = False,
+    delay: Annotated[
+        float | None,
+        typer.Option("--delay", metavar="S", help="Lock delay in seconds if this command dies.  [default: 1]"),
+    ] = None,
+) -> None:
+    """Run a program while holding a lock.
+
+    No other holder of the lock runs at the same time on any machine. If the masters can no longer confirm the lock,
+    COMMAND and its child processes are killed. Any processes left running when COMMAND exits are also killed.
+
+    JOBRUNNER_LOCK_TOKEN is set to the lock's fencing token, which is greater than that of any earlier holder. The
+    system that stores the result should reject lower tokens.
+
+    Exit status: that of COMMAND (128 + N if killed by signal N); 2 if the wait timed out; 3 if the lock was lost.
+
+    \b
+    Example:
+      jobrunner lock warehouse/orders --wait 60 -- ./load_orders.sh
+    """
+    with open_client(where) as client:
+        held = client.lock(name, ttl=ttl, wait=wait, shared=shared, delay=delay)
+        held.acquire()
+        try:
+            status = run_under(held, command)
+        finally:
+            kept = held.release()
+        if status is None:
+            raise LockLost(f"lock {name} was lost, and the command killed", name=name)
+        if not kept and status == 0:  # The command may have finished without the lock, so do not report success.
+            raise LockLost(f"lock {name} could not be confirmed up to the end of the command", name=name)
+    raise typer.Exit(status)
+
+
+def run_under(held: "Lock", command: Sequence[str]) -> int | None:
+    """Run `command` and return its exit status, or None if it was killed on losing the lock. Raises SpecError."""
+    from jobrunner.locks.lease import LeaseState
+    from jobrunner.system.portable import kill_group, parent_death_hook, reap_child
+
+    try:
+        process = subprocess.Popen(
+            command,
+            env={**os.environ, TOKEN_VARIABLE: str(held.token)},
+            process_group=0,
+            preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
+        )
+    except OSError as error:
+        raise SpecError(f"{command[0]}: cannot be run: {error.strerror or error}") from error
+    with _forwarding(process.pid), _in_foreground(process.pid):
+        try:
+            while held.state is LeaseState.HELD:
+                if dead := reap_child(process.pid):
+                    status = process.returncode = dead[1]
+                    return status if status >= 0 else 128 - status
+                time.sleep(_POLL_S)
+            return None
+        finally:
+            if process.returncode is None:
+                kill_group(process.pid)
+                process.wait()
+
+
+@contextmanager
+def _forwarding(group: int) -> Iterator[None]:
+    """Forward signals to the command's process group."""
+
+    def forward(number: int, frame: FrameType | None) -> None:
+        try:
+            os.killpg(group, number)
+        except (ProcessLookupError, PermissionError):
+            pass
+
+    before = {number: signal.signal(number, forward) for number in _FORWARDED}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def _in_foreground(group: int) -> Iterator[None]:
+    """Put the command in the terminal's foreground so that it receives input and Ctrl-C."""
+    if not os.isatty(0):
+        yield
+        return
+    handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    ours = os.tcgetpgrp(0)
+    try:
+        if ours == os.getpgrp():
+            os.tcsetpgrp(0, group)
+        yield
+    finally:
+        if ours == os.getpgrp():
+            os.tcsetpgrp(0, ours)
+        signal.signal(signal.SIGTTOU, handler)
+
+
+locks = typer.Typer(
+    help="List locks, or forcibly release one.\n\n\b\nExample:\n  jobrunner locks",
+    rich_markup_mode=None,
+)
+
+
+@locks.callback(invoke_without_command=True)
+@takes_cluster
+def show(
+    where: ClusterOptions,
+    ctx: typer.Context,
+    as_json: JsonOpt = False,
+) -> None:
+    """List locks with their holders, ages and number of waiters."""
+    if ctx.invoked_subcommand is not None:
+        return
+    from jobrunner.cli.output.present import locks_text, to_json
+    from jobrunner.protocol.cluster import locks_view
+
+    with open_client(where) as client:
+        listed = client.locks()
+    print(to_json(locks_view(listed)) if as_json else locks_text(listed))
+
+
+@locks.command("release")
+@takes_cluster
+def release(
+    where: ClusterOptions,
+    name: NameArg,
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `jobrunner locks`.")],
+) -> None:
+    """Forcibly release a lock.
+
+    The holder may still be running; it finds out at its next keepalive. Others can acquire the lock once the lock delay
+    has passed.
+
+    \b
+    Example:
+      jobrunner locks release warehouse/orders --reason "the load hangs"
+    """
+    with open_client(where) as client:
+        for holder in client.release_lock(name, reason=reason):
+            print(f"released {name} (token {holder.token}) from {holder.owner}", file=sys.stderr)

@@ -1,0 +1,189 @@
+"""The `logs` command, which prints the stdout, stderr and tracebacks of a job's functions.
+
+The masters list the attempts and their workers. Logs are fetched from the worker, falling back to `worker.logs_url` and
+then the cluster directory. As a last resort, the masters keep the final lines.
+"""
+
+import os
+import sys
+import time
+import urllib.parse
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+from msgspec.structs import replace
+
+from jobrunner.cli.connect import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
+from jobrunner.cli.options import takes_cluster
+from jobrunner.ids import AttemptId, TaskId
+
+if TYPE_CHECKING:
+    from jobrunner.client.client import Client
+    from jobrunner.protocol.client import AttemptInfo
+
+STREAMS = ("stdout", "stderr", "traceback")
+_FOLLOW_S = 0.5
+_OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
+_NAMED_MAX = 10  # Maximum number of attempts listed per traceback.
+
+
+@takes_cluster
+def logs(
+    where: ClusterOptions,
+    what: Annotated[
+        str,
+        typer.Argument(
+            metavar="JOB|TASK|ATTEMPT", help="For example j-06f0, j-06f0/map/17 or j-06f0/map/17/2.", show_default=False
+        ),
+    ],
+    failed: Annotated[bool, typer.Option("--failed", help="Show only attempts that failed.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="Stream new lines until the job finishes.")] = False,
+) -> None:
+    """Print a job's logs.
+
+    Shows the stdout and stderr of the job's functions, and the tracebacks of failed attempts. A task is a unit of the
+    job's work, such as map/17. An attempt is one execution of a task, such as map/17/2.
+
+    \b
+    Examples:
+      jobrunner logs j-06f0 --failed
+      jobrunner logs j-06f0/map/17 --follow
+    """
+    located = locate(where)
+    printer = Printer()
+    with open_client(where) as client:
+        wanted = find_path(client, what)
+        located = located.with_settings(client.settings)
+        has_store = bool(client.settings.worker.logs_url)
+        others = [one.address for one in client.cluster().workers if one.state != "lost"] if has_store else []
+        while True:
+            ended = not follow or _job_ended(client, wanted)  # Check first, so that no final lines are missed.
+            _print_all(client, located, wanted, printer, failed=failed, others=others)
+            if ended:
+                break
+            time.sleep(_FOLLOW_S)
+    if not printer.has_attempts:
+        print("there is no such attempt" if not failed else "no attempt has failed", file=sys.stderr)
+
+
+class Printer(msgspec.Struct):
+    """A printer of new log data that adds a heading whenever the stream changes."""
+
+    has_attempts: bool = False
+    offsets: dict[tuple[AttemptId, str], int] = msgspec.field(default_factory=dict)
+    heading: str = ""
+    tracebacks: dict[str, AttemptId] = msgspec.field(default_factory=dict)  # The first attempt with each traceback.
+
+    def write(self, info: "AttemptInfo", stream: str, data: bytes) -> None:
+        key = info.attempt, stream
+        self._head(f"{info.attempt} {stream} ({info.state})")
+        self.offsets[key] = self.offsets.get(key, 0) + len(data)
+        text = data.decode(errors="replace")
+        print(text, end="" if text.endswith("\n") else "\n", flush=True)
+
+    def write_traceback(self, info: "AttemptInfo", alike: "Sequence[AttemptInfo]") -> None:
+        """Print a traceback once, listing `alike`, the attempts currently known to share it."""
+        if (info.attempt, "traceback") in self.offsets:
+            return
+        first = self.tracebacks.setdefault(info.traceback, info.attempt)
+        names = [str(one.attempt) for one in alike if (one.attempt, "traceback") not in self.offsets]
+        shown = ", ".join(names[:_NAMED_MAX]) + (
+            f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+        )
+        self.offsets |= {(one.attempt, "traceback"): 0 for one in alike}
+        if first != info.attempt:
+            self._head(f"{shown} traceback ({info.state}): the same as that of {first}")
+            return
+        self._head(f"{shown} traceback ({info.state})")
+        print(info.traceback.rstrip("\n"), flush=True)
+
+    def _head(self, text: str) -> None:
+        heading = f"==> {text} <=="
+        if heading != self.heading:
+            print(("\n" if self.heading else "") + heading, flush=True)
+            self.heading = heading
+
+
+def _print_all(
+    client: "Client",
+    located: ClusterAddress,
+    wanted: AttemptId | TaskId | str,
+    printer: Printer,
+    *,
+    failed: bool,
+    others: Sequence[str] = (),
+) -> None:
+    infos = _attempts(client, wanted, failed=failed)
+    alike: dict[str, list[AttemptInfo]] = {}
+    for info in infos:
+        alike.setdefault(info.traceback, []).append(info)
+    for info in infos:
+        printer.has_attempts = True
+        wrote = False
+        for stream in STREAMS:
+            if stream == "traceback" and info.traceback:
+                continue
+            for data in _read(located, info, stream, printer.offsets.get((info.attempt, stream), 0), others):
+                printer.write(info, stream, data)
+            wrote |= (info.attempt, stream) in printer.offsets
+        if not wrote and info.state != "running":
+            for stream, text in (("tail", info.tail), ("traceback", "" if info.traceback else info.message)):
+                if text and (info.attempt, stream) not in printer.offsets:
+                    printer.write(info, stream, text.encode())
+        if info.traceback:
+            printer.write_traceback(info, alike[info.traceback])
+
+
+def _attempts(client: "Client", wanted: AttemptId | TaskId | str, *, failed: bool) -> "list[AttemptInfo]":
+    if isinstance(wanted, AttemptId):
+        infos = client.job(wanted.job).attempts(wanted.task, failed_only=failed)
+        return [info for info in infos if info.attempt == wanted]
+    if isinstance(wanted, TaskId):
+        return client.job(wanted.job).attempts(wanted, failed_only=failed)
+    return client.job(wanted).attempts(failed_only=failed)
+
+
+def _job_ended(client: "Client", wanted: AttemptId | TaskId | str) -> bool:
+    from jobrunner.client.handle import ENDED
+
+    job = wanted if isinstance(wanted, str) else wanted.job
+    return client.job(job).status().state in ENDED
+
+
+def _read(
+    located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int, others: Sequence[str]
+) -> Iterator[bytes]:
+    """Yield the stream from `offset`, reading from the worker, the log store or the cluster directory.
+
+    `others` are workers that can read the log store.
+    """
+    for worker in (info.worker, *others[:_OTHERS_MAX]):
+        try:
+            while data := _from_worker(located, replace(info, worker=worker), stream, offset):
+                yield data
+                offset += len(data)
+        except OSError:
+            continue
+        return
+    if located.directory is not None and (data := _from_directory(located.directory, info, stream, offset)):
+        yield data
+
+
+def _from_worker(located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int) -> bytes:
+    """Return the next chunk, or b"" at the end. Raises OSError if the worker or its log is unavailable."""
+    query = urllib.parse.urlencode({"stream": stream, "offset": offset})
+    return from_daemon(located, info.worker, f"/logs/{info.attempt}?{query}")
+
+
+def _from_directory(directory: Path, info: "AttemptInfo", stream: str, offset: int) -> bytes:
+    from jobrunner.worker.logs import log_directory
+
+    try:
+        with open(os.path.join(log_directory(str(directory), info.attempt), stream), "rb") as file:
+            file.seek(offset)
+            return file.read()
+    except OSError:
+        return b""

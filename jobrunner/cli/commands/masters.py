@@ -1,0 +1,428 @@
+"""The `masters` subcommands: `list`, `transfer`, `backup`, `restore`, `recover`, `add` and `remove`."""
+
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from jobrunner.cli.connect import ClusterOptions, open_client, settings_of
+from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
+from jobrunner.client.cluster_connection import HOME
+from jobrunner.errors import SpecError
+
+if TYPE_CHECKING:
+    from jobrunner.cluster.recovery import Recovery, SurvivingMaster
+    from jobrunner.master.group.backup import Backup
+    from jobrunner.spec.settings import Settings
+
+
+masters = typer.Typer(
+    help="Show, back up, add, replace and remove masters.\n\n\b\n"
+    "Choosing a command:\n"
+    "  a master's process died                jobrunner cluster up\n"
+    "  a master's disk is lost                jobrunner masters add --replace N\n"
+    "  a quorum is permanently lost           jobrunner masters recover\n"
+    "  all are lost; you have a backup        jobrunner masters restore FILE --dir NEW",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+
+@masters.command("list")
+@takes_cluster
+def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
+    """List the masters and their roles.
+
+    COMMIT and APPLIED are each master's commit index and applied index. They are lower on a lagging master.
+
+    \b
+    Example:
+      jobrunner masters list
+    """
+    from jobrunner.cli.output.present import masters_text, to_json
+    from jobrunner.protocol.cluster import cluster_view
+
+    with open_client(where) as client:
+        info = client.cluster(stale=stale)
+    print(to_json({"masters": cluster_view(info).masters}) if as_json else masters_text(info))
+
+
+@masters.command("transfer")
+@takes_cluster
+def transfer(
+    where: ClusterOptions,
+    to: Annotated[
+        int | None, typer.Argument(metavar="[ID]", help="Id of the new leader.  [default: the longest log]")
+    ] = None,
+) -> None:
+    """Transfer leadership, for example before a reboot.
+
+    No data is lost, and the cluster does not wait for an election timeout. Requests are delayed briefly.
+
+    \b
+    Example:
+      jobrunner masters transfer 2
+    """
+    with open_client(where) as client:
+        print(f"master {client.transfer(to)} is now the leader")
+
+
+# --- backup, restore and recover -------------------------------------------------------------------------------------
+
+
+FileArg = Annotated[Path, typer.Argument(metavar="FILE", help="Backup file.", show_default=False)]
+
+
+@takes_cluster
+def backup(
+    where: ClusterOptions,
+    file: FileArg,
+    offline: Annotated[
+        bool, typer.Option("--offline", help="Back up a stopped cluster from the most recent log in --dir.")
+    ] = False,
+    as_json: JsonOpt = False,
+) -> None:
+    """Back up the masters' state to a file.
+
+    The backup contains jobs (code and progress, but not data), locks and the key-value store. Jobs keep running during
+    the backup. FILE is checksummed and readable only by its owner.
+
+    \b
+    Examples:
+      jobrunner masters backup state.backup
+      jobrunner masters backup state.backup --offline --dir /var/lib/jr     for a stopped cluster
+    """
+    from jobrunner.cli.output.present import to_json
+    from jobrunner.cluster.directory import write_private
+    from jobrunner.master.group.backup import decode_backup, encode_backup, state_of
+
+    if offline:
+        data = encode_backup(_open_recovery(where.directory).backup())
+    else:
+        with open_client(where) as client:
+            data = client.backup()
+    made = decode_backup(data, "the backup")
+    state_of(made, "the backup")  # Fail now if the backup cannot be restored.
+    try:
+        write_private(file, data)
+    except OSError as error:
+        raise SpecError(f"{file}: cannot be written: {error.strerror or error}") from error
+    print(to_json(_backup_object(file, made, len(data))) if as_json else _backup_text(file, made, len(data)))
+
+
+def restore(
+    file: FileArg,
+    directory: Annotated[
+        Path, typer.Option("--dir", metavar="DIR", help="Cluster directory to create. Must be empty if it exists.")
+    ],
+    masters: Annotated[
+        int | None, typer.Option("--masters", metavar="N", help="Number of masters.  [default: unchanged]")
+    ] = None,
+    workers: Annotated[
+        int | None, typer.Option("--workers", metavar="N", help="Number of workers.  [default: unchanged]")
+    ] = None,
+    addresses: Annotated[
+        list[str] | None,
+        typer.Option("--address", metavar="HOST:PORT", help="Address of a master on another machine. Repeatable."),
+    ] = None,
+    config: ConfigOpt = None,
+    sets: SetOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Create a new cluster from a backup.
+
+    Stop the old cluster first, or both will run the same jobs. The new cluster has a new id and token. This command
+    only creates the cluster directory; start the cluster with `jobrunner cluster up`.
+
+    Unfinished jobs are listed. They resume and rerun their map tasks. Check any that use `--if-exists replace`: they
+    also replace output written after the backup. Lock holders lose their locks, and ephemeral keys are deleted.
+
+    The new cluster keeps the consensus protocol and the commit quorum, unless --set or --config changes them.
+
+    Use --address for masters on several machines. Copy DIR to each machine, replacing the old cluster's files, and
+    start the daemons as usual.
+
+    \b
+    Examples:
+      jobrunner masters restore state.backup --dir /var/lib/jr-new
+      jobrunner cluster up --dir /var/lib/jr-new
+      jobrunner masters restore state.backup --dir new --address a:7100 --address b:7100 --address c:7100
+    """
+    from jobrunner.cli.output.present import to_json
+    from jobrunner.client.client import parse_addresses
+    from jobrunner.cluster.recovery import restore_cluster, wall_ms
+    from jobrunner.master.group.backup import decode_backup, state_of
+
+    saved = decode_backup(_read(file), str(file))
+    parsed = parse_addresses(addresses) if addresses else []
+    if parsed and masters not in (None, len(parsed)):
+        raise SpecError(f"--masters: found {masters}, allowed: {len(parsed)}, as many as --address, or nothing")
+    sets = list(sets or ())
+    if workers is not None:
+        if workers < 0:
+            raise SpecError(f"--workers: found {workers}, allowed: 0 and above")
+        sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add the rest.
+    settings = _restored_settings(saved, masters=len(parsed) or masters, config=config, sets=sets)
+    count = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
+    cluster = restore_cluster(
+        saved, str(file), directory.absolute(), settings, workers=count, now_ms=wall_ms(), addresses=parsed
+    )
+    for job in state_of(saved, str(file)).active.values():
+        if not job.ended:
+            print(
+                f"job {job.submit.job} ({job.submit.name}) will resume and write {job.submit.output}", file=sys.stderr
+            )
+    start = f"copy {directory} to its machines, and start all its daemons there"
+    if not parsed:
+        start = f"start it: jobrunner cluster up --dir {directory}"
+    print(f"a new cluster, from {_age_text(saved)}; {start}", file=sys.stderr)
+    if as_json:
+        print(to_json({"cluster_id": cluster.cluster_id, "dir": str(directory), "masters": cluster.addresses}))
+    else:
+        print(cluster.cluster_id)
+
+
+def recover(
+    directory: DirOpt = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Proceed, accepting possible data loss.")] = False,
+    as_json: JsonOpt = False,
+) -> None:
+    """Recover from permanently losing a quorum of masters.
+
+    Creates new masters from the longest surviving log. Without --yes, only reports what may be lost.
+
+    If the masters' disks are intact, use `jobrunner cluster up` instead. If there is still a leader, use `jobrunner
+    masters add --replace N`, which loses nothing.
+
+    The old directories are kept as master-N.old-M. The new masters reject any old master that comes back.
+
+    On several machines, run this without --yes on each one, then with --yes on the one with the longest log. Copy its
+    DIR to the other machines, replacing theirs, and start the daemons as usual.
+
+    \b
+    Example:
+      jobrunner cluster down
+      jobrunner masters recover
+      jobrunner masters recover --yes
+      jobrunner cluster up
+    """
+    from jobrunner.cli.output.present import to_json
+    from jobrunner.cluster.directory import locked
+    from jobrunner.cluster.recovery import wall_ms
+
+    home = (directory or HOME).absolute()
+    with locked(_existing(home)):
+        recovery = _open_recovery(home)
+        for line in _recovery_lines(recovery):
+            print(line, file=sys.stderr)
+        file = recovery.cluster.file
+        is_by_hand = file.ray is None and not any(daemon.pid for daemon in (*file.masters, *file.workers))
+        if yes:
+            recovery.make_new_group(wall_ms())
+    if as_json:
+        print(to_json(_recovery_object(recovery, done=yes)))
+    if not yes:
+        raise SpecError("nothing was changed; pass --yes to create the new masters")
+    start = f"start it: jobrunner cluster up --dir {home}"
+    if is_by_hand:
+        start = f"copy {home} to all its machines, in place of the directories there, and start the daemons there"
+    print(f"done; {start}", file=sys.stderr)
+
+
+def _existing(home: Path) -> Path:
+    if not home.is_dir():
+        raise SpecError(f"--dir: no cluster directory {str(home)!r}")
+    return home
+
+
+def _open_recovery(directory: Path | None) -> "Recovery":
+    from jobrunner.cluster.recovery import Recovery
+
+    return Recovery(_existing((directory or HOME).absolute()))
+
+
+def _read(file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise SpecError(f"{file}: cannot be read: {error.strerror or error}") from error
+
+
+def _restored_settings(
+    backup: "Backup", *, masters: int | None, config: Path | None, sets: Sequence[str]
+) -> "Settings":
+    """Return the settings from `config` or else the backup, with environment and flag overrides applied."""
+    from tempfile import NamedTemporaryFile
+
+    count = backup.about.masters if masters is None else masters
+    sets = [f"cluster.masters={count}", *sets]
+    if config is not None:
+        return settings_of(ClusterOptions(), config=config, sets=sets)
+    with NamedTemporaryFile("w", suffix=".toml") as file:  # `settings_of` only reads files.
+        file.write(backup.about.settings)
+        file.flush()
+        try:
+            return settings_of(ClusterOptions(), config=Path(file.name), sets=sets)
+        except SpecError as error:
+            text = str(error).replace(file.name, "the backup's settings")
+            raise SpecError(f"{text}; use others with --config FILE") from error
+
+
+# --- output ----------------------------------------------------------------------------------------------------------
+
+
+def _age_text(backup: "Backup") -> str:
+    from jobrunner.system.clock import rfc3339
+
+    return f"the state of {rfc3339(backup.about.made_ms)}"
+
+
+def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]:
+    from jobrunner.system.clock import rfc3339
+
+    about = backup.about
+    return {
+        "file": os.fspath(file),
+        "bytes": size,
+        "cluster_id": about.cluster_id,
+        "member": about.member,
+        "epoch": about.epoch,
+        "index": about.index,
+        "made_at": rfc3339(about.made_ms),
+        "complete": about.complete,
+    }
+
+
+def _backup_text(file: Path, backup: "Backup", size: int) -> str:
+    about = backup.about
+    doubt = "" if about.complete else " (no quorum: entries committed later are missing)"
+    return f"{file}: {size} bytes, cluster {about.cluster_id} up to entry {about.index} of epoch {about.epoch}{doubt}"
+
+
+def _master_line(master: "SurvivingMaster") -> str:
+    log = "" if master.log is None else f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
+    if master.problem or master.log is None:
+        return f"master {master.master_id}: cannot be used: {master.problem}" + (f" ({log})" if log else "")
+    return f"master {master.master_id}: {log}, known to be committed up to {master.log.commit}"
+
+
+def _recovery_lines(recovery: "Recovery") -> list[str]:
+    return [
+        *map(_master_line, recovery.masters),
+        f"recovering from master {recovery.best.master_id}, with {len(recovery.masters)} new masters "
+        "and a new cluster id",
+        recovery.losses(),
+    ]
+
+
+def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
+    return {
+        "done": done,
+        "cluster_id": recovery.cluster.cluster_id,
+        "from": recovery.best.master_id,
+        "may_be_lost": not recovery.has_quorum,
+        "masters": [
+            {
+                "id": master.master_id,
+                "usable": not master.problem,
+                "last_index": master.log.last_index if master.log else None,
+                "commit_index": master.log.commit if master.log else None,
+                "problem": master.problem or None,
+            }
+            for master in recovery.masters
+        ],
+    }
+
+
+# --- add and remove --------------------------------------------------------------------------------------------------
+
+
+def add(
+    master_id: Annotated[
+        int | None,
+        typer.Option("--id", metavar="N", help="Id of the new master.  [default: the lowest unused]"),
+    ] = None,
+    replace: Annotated[int | None, typer.Option("--replace", metavar="N", help="Replace the lost master N.")] = None,
+    directory: DirOpt = None,
+    connect_timeout: ConnectTimeoutOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Add a master or replace a lost one, without downtime.
+
+    The new master starts on this machine and replicates the log from the others. The masters must have a leader;
+    otherwise see `jobrunner masters recover`.
+
+    If the command is interrupted, run it again. Use an odd number of masters: four tolerate only one failure, the same
+    as three. A replaced master's directory is kept as master-N.old-M.
+
+    \b
+    Examples:
+      jobrunner masters add --replace 1       after a disk failure or corruption
+      jobrunner masters add; jobrunner masters add           from 3 masters to 5
+    """
+    from jobrunner.cluster.members import add_master, replace_master
+
+    if master_id is not None and replace is not None:
+        raise SpecError("--id and --replace: found both, allowed: one of them")
+    home, timeout_s = directory or HOME, _timeout_s(directory, connect_timeout)
+    if replace is not None:
+        replace_master(home, replace, timeout_s=timeout_s, log=_log)
+    else:
+        add_master(home, master_id, timeout_s=timeout_s, log=_log)
+    _show(directory, connect_timeout, as_json=as_json)
+
+
+def remove(
+    which: Annotated[
+        str,
+        typer.Argument(metavar="ID|MEMBER", help="Master id or member UUID, from `masters list`.", show_default=False),
+    ],
+    directory: DirOpt = None,
+    connect_timeout: ConnectTimeoutOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Permanently remove a master and stop its process.
+
+    A quorum of the remaining masters must be running. The directory is kept as master-N.old-M, but the master cannot
+    rejoin.
+
+    \b
+    Example:
+      jobrunner masters remove 4; jobrunner masters remove 3           from 5 masters to 3
+    """
+    from jobrunner.cluster.members import remove_master
+
+    remove_master(directory or HOME, which, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
+    _show(directory, connect_timeout, as_json=as_json)
+
+
+def _log(line: str) -> None:
+    print(line, file=sys.stderr)
+
+
+def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
+    """Return the timeout for reaching the masters. Raises SpecError if there is no cluster directory."""
+    home = directory or HOME
+    if not (home / "cluster.json").is_file():
+        raise SpecError(f"--dir: no cluster directory {str(home)!r}")
+    where = ClusterOptions(None, home, None, connect_timeout)
+    return settings_of(where, config=home / "cluster.toml", sets=()).limits.connect_timeout_ms / 1000
+
+
+def _show(directory: DirOpt, connect_timeout: ConnectTimeoutOpt, *, as_json: bool) -> None:
+    from jobrunner.cli.output.present import masters_text, to_json
+    from jobrunner.protocol.cluster import cluster_view
+
+    with open_client(ClusterOptions(None, directory or HOME, None, connect_timeout)) as client:
+        info = client.cluster()
+    print(to_json({"masters": cluster_view(info).masters}) if as_json else masters_text(info))
+
+
+masters.command("add")(add)
+masters.command("remove")(remove)
+masters.command("backup")(backup)
+masters.command("restore")(restore)
+masters.command("recover")(recover)

@@ -1,0 +1,226 @@
+"""The `replay` command, which reruns one attempt in this process for debugging."""
+
+import hashlib
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from jobrunner.cli.connect import (
+    ClusterAddress,
+    ClusterOptions,
+    find_path,
+    from_daemon,
+    locate,
+    open_at_daemon,
+    open_client,
+)
+from jobrunner.cli.options import takes_cluster
+from jobrunner.cli.output.stdio import users_own_output
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.worker import MapDone, OutputDone
+    from jobrunner.resume.stores import Store
+    from jobrunner.runtime.replay import Replay
+
+
+class FailedAgain(JobrunnerError):
+    """The replayed attempt also failed."""
+
+
+@takes_cluster
+def replay(
+    where: ClusterOptions,
+    what: Annotated[
+        str, typer.Argument(metavar="ATTEMPT", help="Attempt id, such as j-06f0/map/17/2.", show_default=False)
+    ],
+    output: Annotated[
+        Path | None,
+        typer.Option("--output", metavar="DIR", help="Write the attempt's output to this new directory."),
+    ] = None,
+    debug: Annotated[bool, typer.Option("--pdb", help="Start the Python debugger on failure.")] = False,
+    target: Annotated[
+        str | None,
+        typer.Option("--code", metavar="TARGET", help="Use the functions that this job has now, such as job.py."),
+    ] = None,
+) -> None:
+    """Rerun one attempt of a failed job locally.
+
+    Runs the submitted code on the attempt's original input, or your corrected code with --code. Printed output appears
+    immediately, and breakpoint() works. The job and its output are not affected.
+    Use `jobrunner logs JOB --failed` to list failed attempts.
+
+    A reduce attempt reads the finished map output that is kept for --resume, and reruns the other map tasks. A job can
+    be replayed only if it has a failed attempt and its logs are still retained.
+    Exits with status 1 if the attempt fails again.
+
+    \b
+    Examples:
+      jobrunner replay j-06f0/map/17/2
+      jobrunner replay j-06f0/reduce/3/0 --pdb
+      jobrunner replay j-06f0/reduce/3/0 --code job.py
+      jobrunner replay j-06f0/map/0/3 --dir /tmp/jobrunner-7boydesl     after a failed `jobrunner run`
+    """
+    attempt = _find_path(where, what)
+    if not isinstance(attempt, AttemptId):
+        command = f"jobrunner logs {what}{where.arguments()} --failed"
+        raise SpecError(f"ATTEMPT: found {what!r}, allowed: JOB/STAGE/17/2 (see `{command}`)")
+    if output is not None and output.exists():
+        raise SpecError(f"--output: {output} already exists")
+    with tempfile.TemporaryDirectory(prefix="jobrunner-replay-") as scratch:
+        home = Path(scratch, "home")
+        home.mkdir()
+        prepared = _prepare(where, attempt, target, home)
+        output = output.absolute() if output is not None else None  # The job may change the current directory.
+        began = time.monotonic()
+        done = _run(attempt, prepared, final=output is not None, debug=debug)
+        print(f"{attempt} succeeded locally in {time.monotonic() - began:.2f} s: {_summary(done)}", file=sys.stderr)
+        if output is not None:
+            _keep_output(done, home, output)
+
+
+def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
+    """Resolve an id like `find_path`, querying the masters only if the job is not in the cluster directory."""
+    from jobrunner.client.client import only_job
+
+    job, slash, rest = what.partition("/")
+    if is_job_prefix(job):
+        directory = locate(where).directory
+        known = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")] if directory is not None else []
+        if not known:
+            with open_client(where) as client:
+                return find_path(client, what)
+        job = only_job(job, known[:10], len(known))
+    try:
+        return parse_path(job + slash + rest)
+    except ValueError as error:
+        raise SpecError(str(error)) from None
+
+
+def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home: Path) -> "Replay":
+    """Write the plan and the code for the replay next to its directory `home`."""
+    from jobrunner.cli.target import load_target
+    from jobrunner.launch.replay_plan import plan_replay
+    from jobrunner.planner.plan import encode_plan
+    from jobrunner.runtime.replay import Replay, plan_of
+
+    plan_file, code_file, located, stores = _find_plan_and_code(where, attempt, home.parent)
+    plan, submitted = plan_of(plan_file, attempt)[0], Path(code_file).read_bytes()
+    plan, code = plan_replay(plan, submitted, attempt, stores, load_target(target).job if target else None)
+    files = [str(home.with_name(name)) for name in ("plan", "code")]
+    Path(files[0]).write_bytes(encode_plan(plan))
+    Path(files[1]).write_bytes(code)
+    for blob in plan.large_blobs.values():  # They are expected next to the plan.
+        if not home.with_name(blob).exists():
+            home.with_name(blob).symlink_to(Path(plan_file).absolute().with_name(blob))
+    return Replay(
+        files[0], files[1], home, lambda text: print(text, file=sys.stderr), located.token, located.certificates
+    )
+
+
+def _find_plan_and_code(
+    where: ClusterOptions, attempt: AttemptId, scratch: Path
+) -> "tuple[str, str, ClusterAddress, Sequence[Store]]":
+    """Return paths to the job's plan and code, from the cluster directory or a worker where the job failed.
+
+    Also return the cluster, and the stores that may have the job's finished work.
+    """
+    from jobrunner.planner.plan import decode_plan
+    from jobrunner.resume.retention import cache_store, stores_in_cluster_directory
+    from jobrunner.worker.logs import REPLAY_FILES, replay_file
+
+    located = locate(where)
+    if located.directory is not None:
+        here = [replay_file(str(located.directory), attempt.job, name) for name in REPLAY_FILES]
+        if all(Path(path).is_file() for path in here):
+            return here[0], here[1], located, [cache_store(), *stores_in_cluster_directory(located.directory)]
+    with open_client(where) as client:
+        located = located.with_settings(client.settings)
+        failed = client.job(attempt.job).attempts(failed_only=True)
+        kept = client.kept_work("", "")
+    for worker in dict.fromkeys(info.worker for info in failed):
+        try:
+            for name in REPLAY_FILES:
+                (scratch / name).write_bytes(from_daemon(located, worker, f"/jobs/{attempt.job}/{name}"))
+            for blob in decode_plan((scratch / "plan").read_bytes()).large_blobs.values():
+                source = open_at_daemon(located, worker, f"/jobs/{attempt.job}/{blob}")
+                with source, open(scratch / blob, "w+b") as file:
+                    shutil.copyfileobj(source, file)
+                    file.seek(0)
+                    if hashlib.file_digest(file, "sha256").hexdigest() != blob:
+                        raise OSError(f"blob {blob} is damaged")
+        except OSError:
+            continue
+        return str(scratch / "plan"), str(scratch / "code"), located, kept.stores
+    raise SpecError(
+        f"{attempt}: code not available: only the workers where the job failed keep it, and none is reachable "
+        f"({len(failed)} failed attempts)"
+        if failed
+        else f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept"
+    )
+
+
+def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> "MapDone | OutputDone":
+    from jobrunner.cli.output.present import position_note
+    from jobrunner.formats.inputs import InputChanged
+    from jobrunner.runtime.replay import plan_of
+    from jobrunner.runtime.user_code import describe_failure, original_error
+
+    decoded, stage = plan_of(prepared.plan_file, attempt)
+    if final and not stage.final:
+        raise SpecError(f"--output: {attempt} writes no part of the output, only input of later tasks")
+    try:
+        with users_own_output():
+            return prepared.run(attempt, decoded, stage)
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:  # SystemExit also fails an attempt.
+        original = original_error(error)
+        if isinstance(original, InputChanged):
+            url = original.fields["url"]
+            raise SpecError(f"{attempt} cannot be replayed: {url} has changed since the job was submitted") from None
+        failure = describe_failure(error)
+        trace = failure.traceback
+        if debug:
+            print(trace, file=sys.stderr)
+            _debug(original)
+            trace = ""
+        failed = FailedAgain(f"{attempt} also failed locally: {failure.message}", traceback=trace)
+        if failure.position is not None:
+            failed.add_note(position_note(failure.position))
+        raise failed from None
+
+
+def _debug(error: BaseException) -> None:
+    import pdb
+
+    from jobrunner.runtime.user_code import first_foreign
+
+    with users_own_output():
+        pdb.post_mortem(first_foreign(error) or error.__traceback__)
+
+
+def _summary(done: "MapDone | OutputDone") -> str:
+    from jobrunner.protocol.client import without_phases
+
+    return ", ".join(f"{name} {count}" for name, count in sorted(without_phases(done.counters).items())) or "no records"
+
+
+def _keep_output(done: "MapDone | OutputDone", home: Path, output: Path) -> None:
+    from jobrunner.commit.directory.paths import hidden_name
+    from jobrunner.protocol.worker import OutputDone
+
+    assert isinstance(done, OutputDone), done
+    output.mkdir(parents=True)
+    for file in done.files:
+        written = next(home.rglob(hidden_name(file.file)))
+        (output / file.file).parent.mkdir(exist_ok=True)
+        written.rename(output / file.file)
+        print(f"{output / file.file}: {file.records} records, {file.bytes} bytes", file=sys.stderr)

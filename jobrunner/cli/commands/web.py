@@ -1,0 +1,219 @@
+"""The `ui`, `token create` and `token revoke` commands."""
+
+import asyncio
+import getpass
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, Literal
+from urllib.parse import urlencode
+
+import msgspec
+import typer
+
+from jobrunner.cli.connect import ClusterAddress, ClusterOptions, find_path, locate, open_client
+from jobrunner.cli.options import takes_cluster
+from jobrunner.errors import SpecError, Unavailable
+from jobrunner.ids import AttemptId, JobId, TaskId
+from jobrunner.protocol.host import is_loopback
+from jobrunner.rpc.tls import certificates_of
+from jobrunner.system.event_loop import new_event_loop
+from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole, check_user, generation_key
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.client import ClusterInfo
+    from jobrunner.spec.settings import Settings
+
+token = typer.Typer(
+    help="Manage access tokens.\n\n"
+    "Access tokens give users and programs revocable access to the web UI, REST API and metrics.\n\n"
+    "\b\nExample:\n  jobrunner token create grafana > grafana.token",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+RoleName = Literal["view", "submit", "operate"]
+NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
+_SOON_S, _LATER_S = 60, 600  # Ticket lifetime if we open the browser, and if the user does.
+_DAY_S, _DAYS_MAX = 86_400, 3_650
+
+
+@takes_cluster
+def ui(
+    where: ClusterOptions,
+    what: Annotated[
+        str | None, typer.Argument(metavar="[JOB|ATTEMPT]", help="Job or attempt to open.  [default: all jobs]")
+    ] = None,
+    role: Annotated[
+        RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
+    ] = "operate",
+    port: Annotated[
+        int | None, typer.Option("--port", metavar="N", help="Serve the web UI locally on this port of 127.0.0.1.")
+    ] = None,
+    browser: Annotated[
+        bool, typer.Option("--browser/--no-browser", help="Open a browser, or just print the URL.")
+    ] = True,
+) -> None:
+    """Open the cluster's web UI in your browser.
+
+    The printed URL is a single-use sign-in link. The browser stays signed in for 12 hours.
+
+    For a local cluster, the masters serve the web UI directly. Other clusters require a client certificate, which your
+    browser does not have, so this command serves the web UI locally until you press Ctrl-C.
+
+    \b
+    Examples:
+      jobrunner ui
+      jobrunner ui j-06f0
+      jobrunner ui --cluster a:7100,b:7100 --token-file token --port 7180
+    """
+    located = locate(where)
+    with open_client(where) as client:
+        settings, info = client.settings, client.cluster(stale=True)
+        query = _query_of(find_path(client, what)) if what else ""
+    user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
+    wanted = _TicketRequest(role, user, _SOON_S if browser and _has_browser() else _LATER_S)
+    addresses = sorted(located.addresses, key=lambda each: each != leader_address(info))
+
+    def show(address: str, ticket: str) -> None:
+        _show(f"http://{address}/{query}#t={ticket}", address, opens=browser)
+
+    if port is None and certificates_of(settings.cluster) is None and all(map(_is_loopback, addresses)):
+        show(*_request_ticket(addresses, located.token, wanted, timeout_s=settings.probe_timeout_s))
+        return
+    try:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            runner.run(_serve(located, settings, wanted, port or 0, show))
+    except KeyboardInterrupt:
+        print("web UI stopped", file=sys.stderr)
+
+
+class _TicketRequest(msgspec.Struct, frozen=True):
+    """A request for a sign-in ticket."""
+
+    role: str
+    user: str
+    seconds: int
+
+
+def _is_loopback(address: str) -> bool:
+    return is_loopback(address.rpartition(":")[0])
+
+
+def leader_address(info: "ClusterInfo") -> str:
+    return next((one.address for one in info.masters if one.role == "leader"), "")
+
+
+def _query_of(path: JobId | TaskId | AttemptId) -> str:
+    """Return the web UI query string that selects a job or attempt."""
+    if isinstance(path, str):
+        return "?" + urlencode({"job": path})
+    if isinstance(path, TaskId):
+        return "?" + urlencode({"job": path.job})
+    return "?" + urlencode({"job": path.job, "attempt": str(path).partition("/")[2]}, safe="/")
+
+
+def _request_ticket(
+    addresses: Sequence[str], token: str, wanted: _TicketRequest, *, timeout_s: float
+) -> tuple[str, str]:
+    """Return the address of the first responding master and its ticket. Raises Unavailable."""
+    import urllib.request  # Slow to import.
+
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy would see the token.
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    failure: object = ""
+    for address in addresses:
+        request = urllib.request.Request(f"http://{address}/tickets", msgspec.json.encode(wanted), headers)
+        try:
+            with opener.open(request, timeout=timeout_s) as response:
+                return address, json.loads(response.read())["ticket"]
+        except OSError as error:
+            failure = error
+    raise Unavailable(f"no master issued a sign-in ticket: {failure}")
+
+
+async def _serve(
+    located: ClusterAddress, settings: "Settings", wanted: _TicketRequest, port: int, show: Callable[[str, str], None]
+) -> None:
+    """Serve the web UI locally until cancelled."""
+    from jobrunner.web.access.authorization import Caller
+    from jobrunner.web.servers.on_client import ClientSource, serve_ui
+
+    source = ClientSource(located.addresses, located.token, located.cluster_id, settings)
+    try:
+        caller = Caller(WebRole[wanted.role.upper()], wanted.user)
+        server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=wanted.seconds)
+        show(address, ticket)
+        print("serving the web UI until you press Ctrl-C", file=sys.stderr)
+        try:
+            await asyncio.get_running_loop().create_future()
+        finally:
+            await server.stop()
+    finally:
+        await source.masters.close()
+
+
+def _has_browser() -> bool:
+    """Return whether a graphical browser is available. Otherwise `webbrowser` would start a terminal browser."""
+    return sys.platform == "darwin" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
+
+
+def _show(url: str, address: str, *, opens: bool) -> None:
+    """Print the web UI's URL, and open it if a browser is available. `address` is host:port."""
+    print(url, flush=True)
+    if opens and _has_browser():
+        import webbrowser
+
+        webbrowser.open(url)
+    elif connection := os.environ.get("SSH_CONNECTION", "").split():
+        tunnel = f"ssh -N -L {address.rpartition(':')[2]}:{address} {getpass.getuser()}@{connection[2]}"
+        print(f"to open it from your own machine, first run this there: {tunnel}", file=sys.stderr)
+
+
+@token.command("create")
+@takes_cluster
+def create(
+    where: ClusterOptions,
+    name: NameArg,
+    role: Annotated[
+        RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
+    ] = "view",
+    days: Annotated[int, typer.Option("--days", metavar="N", help="Days until the token expires.")] = 365,
+) -> None:
+    """Create an access token for a user or program.
+
+    Programs send the token as `Authorization: Bearer TOKEN`; users enter it in the web UI. It grants access to the web
+    UI, REST API and metrics only. Commands such as `jobrunner submit` need the cluster token.
+
+    \b
+    Examples:
+      jobrunner token create prometheus > prometheus.token
+      jobrunner token create ann --role submit --days 30
+    """
+    check_user(name)
+    if not 1 <= days <= _DAYS_MAX:
+        raise SpecError(f"--days: found {days}, allowed: an integer from 1 to {_DAYS_MAX}")
+    located = locate(where)
+    with open_client(where) as client:
+        found = client.kv.get(generation_key(name))
+    generation = found.modified if found else 0
+    grant = Grant(GrantKind.TOKEN, WebRole[role.upper()], name, generation, int(time.time()) + days * _DAY_S)
+    print(Signer(located.token).sign(grant))
+
+
+@token.command("revoke")
+@takes_cluster
+def revoke(where: ClusterOptions, name: NameArg) -> None:
+    """Revoke a user's tokens and browser sessions.
+
+    Tokens created afterwards are valid.
+
+    \b
+    Example:
+      jobrunner token revoke ann
+    """
+    with open_client(where) as client:
+        client.kv.put(generation_key(check_user(name)), "without this key, revoked tokens would be valid again")
+    print(f"the tokens of {name} are revoked", file=sys.stderr)

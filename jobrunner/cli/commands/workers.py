@@ -1,0 +1,113 @@
+"""The `workers` subcommands: `list`, `drain`, `resume` and `forget`."""
+
+import time
+from typing import Annotated
+
+import typer
+
+from jobrunner.cli.connect import ClusterOptions, open_client
+from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
+from jobrunner.errors import SpecError, Unavailable
+
+workers = typer.Typer(
+    help="List, drain, resume and forget workers.\n\n\b\nExample:\n  jobrunner workers list",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Worker id, from `workers list`.")]
+_POLL_S = 0.2
+
+
+@workers.command("list")
+@takes_cluster
+def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = False) -> None:
+    """List workers with their state and load.
+
+    A suspect worker has missed heartbeats. A draining worker receives no new tasks. An avoided worker temporarily
+    receives none because tasks failed or ran too slowly on it.
+
+    \b
+    Example:
+      jobrunner workers list
+    """
+    from jobrunner.cli.output.present import to_json, workers_text
+    from jobrunner.protocol.cluster import cluster_view
+
+    with open_client(where) as client:
+        info = client.cluster(stale=stale)
+    print(to_json({"workers": cluster_view(info).workers}) if as_json else workers_text(info))
+
+
+@workers.command("drain")
+@takes_cluster
+def drain(
+    where: ClusterOptions,
+    worker: WorkerArg,
+    wait: Annotated[
+        float | None,
+        typer.Option("--wait", metavar="S", help="Wait up to S seconds for the drain; exit 3 on timeout."),
+    ] = None,
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `workers list`.")] = "",
+) -> None:
+    """Stop assigning new tasks to a worker.
+
+    Other workers copy the map output that jobs still need, unless it is in a checkpoint. Once the worker is drained,
+    you can stop it without causing any task to rerun. It stays drained, even across restarts, until you run
+    `workers resume`.
+
+    \b
+    Example:
+      jobrunner workers drain 3 --wait 3600 --reason "new kernel" && ssh node3 systemctl stop jobrunner-worker
+    """
+    if wait is not None and wait < 0:
+        raise SpecError(f"--wait: found {wait:g}, allowed: seconds, at least 0")
+    with open_client(where) as client:
+        deadline = time.monotonic() + (wait or 0.0)
+        while True:
+            left = client.drain_worker(worker, reason=reason)
+            if left.drained or wait is None:
+                break
+            if time.monotonic() > deadline:
+                raise Unavailable(
+                    f"worker {worker} is not drained after {wait:g} s: {_remaining_work(left.running, left.needed)}"
+                )
+            time.sleep(_POLL_S)
+    print(
+        f"worker {worker} is drained and can be stopped"
+        if left.drained
+        else f"worker {worker}: {_remaining_work(left.running, left.needed)}"
+    )
+
+
+@workers.command("resume")
+@takes_cluster
+def resume(where: ClusterOptions, worker: WorkerArg) -> None:
+    """Resume assigning tasks to a drained worker.
+
+    \b
+    Example:
+      jobrunner workers resume 3
+    """
+    with open_client(where) as client:
+        client.drain_worker(worker, on=False)
+    print(f"worker {worker} is accepting new attempts")
+
+
+@workers.command("forget")
+@takes_cluster
+def forget(where: ClusterOptions, worker: WorkerArg) -> None:
+    """Remove a permanently lost worker from the list.
+
+    `jobrunner doctor` reports a lost worker until it is forgotten. If the worker does restart, it rejoins as usual.
+
+    \b
+    Example:
+      jobrunner workers forget 3
+    """
+    with open_client(where) as client:
+        client.forget_worker(worker)
+    print(f"worker {worker} is no longer listed as lost")
+
+
+def _remaining_work(running: int, needed: int) -> str:
+    return f"{running} attempts running, {needed} of its map outputs are needed"

@@ -1,0 +1,303 @@
+"""Display of job progress and results.
+
+Results go to stdout. Progress and anything printed by the job's functions go to stderr.
+"""
+
+import contextlib
+import io
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError
+from itertools import groupby
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Protocol, Self, TextIO
+
+import msgspec
+
+from jobrunner.cli.output.present import progress_line, stage_notes, waiting_text
+from jobrunner.cli.output.stdio import redirect_to_devnull
+from jobrunner.encoding.terminal import escape_controls
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.protocol.client import JobStatus
+from jobrunner.protocol.values import ResourceRequest
+
+if TYPE_CHECKING:
+    from rich.progress import TaskID
+
+_LINE_S = 1.0  # Minimum interval between lines when only the counts change.
+_POLL_S = 0.5  # Log polling interval.
+_IDLE_S = 5.0  # Map tasks that run this long are worth dividing.
+_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
+_READ_BYTES = 1 << 16
+
+
+class Display(Protocol):
+    """A job progress display. Use it as a context manager, which restores the terminal on exit."""
+
+    def show(self, status: JobStatus) -> None: ...
+    def write(self, text: str) -> None:
+        """Show text printed by the job's functions."""
+        ...
+
+    def __enter__(self) -> Self: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None: ...
+
+
+def make_display(stream: TextIO | None = None) -> Display:
+    """Return a display for `stream`, which defaults to stderr."""
+    stream = stream or sys.stderr
+    can_draw = stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+    return SafeDisplay(LiveDisplay() if can_draw else PlainDisplay(stream), stream)
+
+
+class SafeDisplay:
+    """A wrapper that discards output once the terminal or pipe is closed, instead of failing the job."""
+
+    def __init__(self, display: Display, stream: TextIO) -> None:
+        self._display = display
+        self._stream = stream
+
+    def show(self, status: JobStatus) -> None:
+        try:
+            self._display.show(status)
+        except OSError:
+            redirect_to_devnull(self._stream)
+
+    def write(self, text: str) -> None:
+        try:
+            self._display.write(text)
+        except OSError:
+            redirect_to_devnull(self._stream)
+
+    def __enter__(self) -> Self:
+        self._display.__enter__()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            self._display.__exit__(kind, error, trace)
+        except OSError:
+            redirect_to_devnull(self._stream)
+
+
+class PlainDisplay:
+    """A display that prints a line periodically and on each state change, finished stage or failed attempt."""
+
+    def __init__(self, stream: TextIO, now: Callable[[], float] = time.monotonic) -> None:
+        self._stream = stream
+        self._now = now
+        self._line = ""
+        self._state: object = None
+        self._shown_at = 0.0
+
+    def show(self, status: JobStatus) -> None:
+        # Ignore other jobs' slot counts, which change constantly.
+        line = progress_line(msgspec.structs.replace(status, waiting_behind=""))
+        failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]
+        waiting = status.waiting_for if waiting_text(status) else ""
+        done = [stage.done == stage.tasks for stage in status.stages]
+        state = (status.state, waiting, done, failures)
+        now = self._now()
+        if line == self._line or (state == self._state and now < self._shown_at + _LINE_S):
+            return
+        if self._state is None:
+            print(f"job {status.id} ({status.name}) -> {status.output}", file=self._stream)
+        self._line, self._state, self._shown_at = line, state, now
+        print(progress_line(status), file=self._stream, flush=True)
+
+    def write(self, text: str) -> None:
+        print(text, file=self._stream, flush=True)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        pass
+
+
+class LiveDisplay:
+    """A display with a progress bar per stage and the job's wait reason."""
+
+    def __init__(self) -> None:
+        from rich.console import Console
+        from rich.file_proxy import FileProxy
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+        class AboveBars(FileProxy):
+            def write(self, text: str) -> int:
+                return super().write(escape_controls(text))
+
+        # Rich draws with control characters, so it bypasses the escaping of sys.stderr.
+        raw = io.BufferedWriter(io.FileIO(sys.stderr.fileno(), "w", closefd=False))
+        console = Console(file=io.TextIOWrapper(raw, sys.stderr.encoding, errors="backslashreplace"))
+        self._redirected = contextlib.redirect_stderr(AboveBars(console, sys.stderr))
+        self._progress = Progress(
+            TextColumn("{task.description:<10}", markup=False),
+            BarColumn(bar_width=30),
+            MofNCompleteColumn(),
+            TimeElapsedColumn(),
+            TextColumn("{task.fields[note]}", markup=False),
+            console=console,
+            redirect_stderr=False,
+            transient=True,
+        )
+        self._bars: dict[str, TaskID] = {}
+
+    def show(self, status: JobStatus) -> None:
+        for index, stage in enumerate(status.stages):
+            if stage.name not in self._bars:
+                if index == 0:
+                    self.write(f"job {status.id} ({status.name}) -> {status.output}")
+                self._bars[stage.name] = self._progress.add_task(stage.name, total=stage.tasks, start=False, note="")
+            bar = self._bars[stage.name]
+            if stage.attempts.get("started") and not self._progress.tasks[bar].started:
+                self._progress.start_task(bar)
+            self._progress.update(bar, completed=stage.done, note=escape_controls(_note(status, index)))
+            if stage.done == stage.tasks and self._progress.tasks[bar].started:
+                self._progress.stop_task(bar)
+
+    def write(self, text: str) -> None:
+        self._progress.console.print(escape_controls(text), markup=False, highlight=False, soft_wrap=True)
+
+    def __enter__(self) -> Self:
+        self._progress.start()
+        self._redirected.__enter__()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._redirected.__exit__(kind, error, trace)
+        self._progress.stop()
+
+
+def _note(status: JobStatus, index: int) -> str:
+    notes = stage_notes(status.stages[index])
+    if index == len(status.stages) - 1 and (waiting := waiting_text(status)):
+        notes.append(f"waiting for {waiting}")
+    return ", ".join(notes)
+
+
+class IdleSlotsHint:
+    """A suggestion to use --mappers, shown once if the job's input has few tasks and they run for long.
+
+    `slots` is only called then. Use it as a context manager, which cancels the suggestion on exit.
+    """
+
+    def __init__(self, slots: Callable[[], int], show: Callable[[str], None], after_s: float = _IDLE_S) -> None:
+        self._slots, self._show = slots, show
+        self._status: JobStatus | None = None
+        self._timer = threading.Timer(after_s, self.suggest)  # The status does not change while a task runs.
+        self._timer.daemon = True
+
+    def update(self, status: JobStatus) -> None:
+        is_first = self._status is None
+        if not is_first or any(stage.running for stage in status.stages):
+            self._status = status
+            if is_first:
+                self._timer.start()
+
+    def suggest(self) -> None:
+        """Show the suggestion if it applies to the latest status."""
+        assert self._status is not None
+        status = self._status
+        readers = [stage for stage in status.stages if not stage.edges]
+        if status.resources != ResourceRequest() or not any(stage.running for stage in readers):
+            return
+        with contextlib.suppress(JobrunnerError, CancelledError):
+            tasks, slots = sum(stage.tasks for stage in readers), min(self._slots(), status.slots_max or sys.maxsize)
+            if 2 * tasks <= slots:
+                found = f"{tasks} map task{'s' * (tasks > 1)} for {slots} slots"
+                self._show(f"jobrunner: this job has {found}; to use all slots, run it with --mappers {slots}")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._timer.cancel()
+
+
+class UserOutput:
+    """A reader that tails the stdout and stderr of the job's functions in a local cluster's logs."""
+
+    def __init__(self, directory: Path, show: Callable[[str], None], now: Callable[[], float] = time.monotonic) -> None:
+        self._jobs = directory / "jobs"
+        self._show = show
+        self._now = now
+        self._polled_at = 0.0
+        self._read: dict[str, int] = {}  # Bytes already shown, by log path.
+        self._bytes_left = _BYTES_MAX
+
+    def poll(self, *, last: bool = False) -> None:
+        """Show new lines. If `last` is true, include an unterminated final line."""
+        if self._bytes_left <= 0 or (not last and self._now() < self._polled_at + _POLL_S):
+            return
+        self._polled_at = self._now()
+        for top, _, names in sorted(os.walk(self._jobs)):
+            for name in sorted({"stdout", "stderr"}.intersection(names)):
+                self._poll_file(os.path.join(top, name), last=last)
+
+    def _poll_file(self, path: str, *, last: bool) -> None:
+        with open(path, "rb") as file:
+            file.seek(self._read.get(path, 0))
+            while self._bytes_left > 0 and (data := file.read(_READ_BYTES)):
+                whole = data if last or len(data) == _READ_BYTES else data[: data.rfind(b"\n") + 1]
+                if not whole:
+                    return
+                self._read[path] = self._read.get(path, 0) + len(whole)
+                self._bytes_left -= len(whole)
+                self._show(whole.decode(errors="replace").removesuffix("\n"))
+                if self._bytes_left <= 0:
+                    self._show("jobrunner: output truncated; on a cluster, `jobrunner logs` shows all of it")
+                if len(whole) < len(data):
+                    return
+
+
+def reading_hint(url: str, format: OutputFormat) -> str:
+    """Return an expression that reads the main output at `url` with another program, or ""."""
+    if not (hint := format.reading_hint(f"{url}/part-*")):  # The glob excludes _SUCCESS.
+        return ""
+    from jobrunner.commit.reader import open_output
+
+    try:
+        output = open_output(url)
+    except JobrunnerError:  # Only the workers may be able to read it.
+        return hint
+    parts = f"{url}{'/main' if len(output.manifest.outputs) > 1 else ''}{'/*' * len(format.partitioning())}/part-*"
+    return format.reading_hint(parts) if output.columns is None else format.row_reading_hint(parts)
+
+
+def print_result(url: str, format: OutputFormat) -> None:
+    """Print an output to stdout: rows as JSON lines, other binary records as text. Stop silently on a broken pipe."""
+    from jobrunner.commit.reader import open_output
+    from jobrunner.formats.textual.text import TextWriter, encode_text, format_text
+
+    output, stdout = open_output(url, format=format), sys.stdout.buffer
+    try:
+        records = None
+        with contextlib.suppress(SpecError):  # The format cannot read its own parts.
+            is_json = not format.writes_rows() or not (format.shares_schema or format.partitioning())
+            records = None if format.is_text and (output.columns is None or is_json) else iter(output)
+        if records is None:
+            stdout.writelines(block for part in output.parts for block in output.blocks(part))
+        for is_pair, some in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):
+            if is_pair:
+                TextWriter(stdout).write_pairs(some)
+            else:
+                stdout.writelines(encode_text(f"{format_text(record)}\n") for record in some)
+        stdout.flush()
+    except BrokenPipeError:
+        redirect_to_devnull(sys.stdout)

@@ -1,0 +1,105 @@
+"""Handling of standard streams that are closed, on a full disk, or connected to a broken pipe or a terminal.
+
+Everything that a command prints passes through these streams, so control characters are escaped here.
+"""
+
+import io
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, ClassVar, TextIO
+
+from jobrunner.encoding.terminal import escape_encoded_controls
+
+
+def open_closed() -> None:
+    """Open /dev/null in place of any closed standard stream, as left by a supervisor or `<&-`.
+
+    Otherwise the next opened file would reuse the descriptor, and libuv aborts when such a file is closed.
+    """
+    while (null := os.open(os.devnull, os.O_RDWR)) <= 2:
+        os.set_inheritable(null, True)
+    os.close(null)
+    sys.stdin = sys.stdin or os.fdopen(0, closefd=False)
+    sys.stdout = sys.stdout or os.fdopen(1, "w", closefd=False)
+    sys.stderr = sys.stderr or os.fdopen(2, "w", closefd=False)
+
+
+def escape_unprintable() -> None:
+    """Escape characters that the terminal cannot encode (`\\xe9`) instead of raising an error."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="backslashreplace")
+
+
+class _EscapingFile(io.FileIO):
+    """A file that escapes control characters, except inside `users_own_output`."""
+
+    is_escaping: ClassVar[bool] = True
+    _held = b""  # The first byte of a character that may be a control, if the last write ended with it.
+
+    def write(self, data: Any) -> int:
+        rest = self._held + bytes(data)
+        self._held = b""
+        if self.is_escaping:
+            if rest.endswith(b"\xc2"):
+                self._held = rest[-1:]
+                rest = rest[:-1]
+            rest = escape_encoded_controls(rest)
+        while rest:
+            rest = rest[os.write(self.fileno(), rest) :]
+        return len(data)
+
+
+class _ErrorIgnoringFile(_EscapingFile):
+    """A file that discards data it cannot write."""
+
+    def write(self, data: Any) -> int:
+        try:
+            return super().write(data)
+        except OSError:
+            return len(data)
+
+
+def guard_streams() -> None:
+    """Escape control characters on stderr, and on stdout if it is a terminal. A pipe or file gets the exact result.
+
+    Also ignore write errors on stderr, such as a full disk, so that they do not change the exit status.
+    """
+    sys.stderr = _reopened(sys.stderr, _ErrorIgnoringFile)
+    if sys.stdout.isatty():
+        sys.stdout = _reopened(sys.stdout, _EscapingFile)
+
+
+def _reopened(stream: TextIO, kind: type[io.FileIO]) -> TextIO:
+    if not isinstance(stream, io.TextIOWrapper):
+        return stream
+    buffer = io.BufferedWriter(kind(stream.fileno(), "w", closefd=False))
+    return io.TextIOWrapper(buffer, stream.encoding, stream.errors, line_buffering=True)
+
+
+@contextmanager
+def users_own_output() -> Iterator[None]:
+    """Let the user's code, while it runs in this process, draw on the terminal as it would in a script."""
+    was_escaping = _EscapingFile.is_escaping
+    _EscapingFile.is_escaping = False
+    try:
+        yield
+    finally:
+        _EscapingFile.is_escaping = was_escaping
+
+
+def redirect_to_devnull(stream: TextIO) -> None:
+    """Redirect `stream` to /dev/null, discarding buffered and future output."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, stream.fileno())
+    os.close(null)
+
+
+def print_outcome(text: str) -> None:
+    """Print a job's outcome, ignoring a broken pipe so that the exit status still reflects the job."""
+    try:
+        print(text, flush=True)
+    except BrokenPipeError:
+        redirect_to_devnull(sys.stdout)

@@ -1,0 +1,191 @@
+"""Parquet: dicts or record batches on input, and rows or the columns `key` and `value` on output.
+
+A row group belongs to the byte range that contains its first byte, so a file with several row groups is read in
+parallel. Spark and Impala timestamps (INT96) are read as microseconds, because Arrow's nanoseconds cover only the years
+1677 to 2262.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Literal
+
+from jobrunner.formats.encoding import require_magic
+from jobrunner.formats.inputs import ByteRange, RecordReader
+from jobrunner.formats.lazy import pa, pq
+from jobrunner.formats.outputs import (
+    BadOutput,
+    RecordWriter,
+    RowWriter,
+    StoredPart,
+    refuse_input_options,
+)
+from jobrunner.formats.tabular.columnar import ColumnarReader, ColumnFormat
+from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
+from jobrunner.formats.tabular.parquet_types import ParquetTypes
+from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
+from jobrunner.spec.plan_values import InputFile
+
+
+class Parquet(TableFormat, ColumnFormat, frozen=True):
+    """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
+
+    Python times have microsecond precision, so per-record functions fail on nanosecond values. With
+    `nanoseconds="drop"`, all functions receive microseconds.
+
+    Output has two keyword-only options, which need a job that yields rows:
+
+    - `schema`: a `pyarrow.Schema`. A row that does not fit fails the job. By default it is inferred from all rows.
+    - `partition_by`: the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
+
+    extension = ".parquet"
+    magic = b"PAR1"
+    seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
+    description = "Parquet files"
+    preload = ("pyarrow.parquet",)
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return ParquetReader(stream, byte_range, self)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return ParquetRowWriter(stream, schema)
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        return read_table_rows(part, lambda file: pq.ParquetFile(file).iter_batches())
+
+    def row_reading_hint(self, parts: str) -> str:
+        polars = f"polars.read_parquet('{parts}'{', hive_partitioning=True' if self.partition_by else ''})"
+        return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return ParquetWriter(stream, schema)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return read_pairs(part, lambda file: pq.ParquetFile(file).iter_batches())
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "schema")
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        return "parquet"
+
+    def reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_parquet('{parts}')") or polars.read_parquet('{parts}')"""
+
+
+class ParquetWriter(TableWriter):
+    def _new_writer(self, schema: pa.Schema) -> Any:
+        return _open_writer(self._file, schema)
+
+
+class ParquetRowWriter(TableRowWriter):
+    """A writer of one row group for each batch. A field whose dicts are all empty is null: Parquet has no such type."""
+
+    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
+        self._has_empty = "struct<>" in str(schema.types)
+        if self._has_empty:
+            schema = pa.schema([field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema])
+        super().__init__(_open_writer(stream, schema))
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        if self._has_empty:
+            batch = pa.RecordBatch.from_arrays(list(map(_filled, batch.columns)), names=batch.schema.names)
+        super().write_batch(batch)
+
+
+def _filled(column: Any) -> Any:
+    """Replace the structs without fields in an array by nulls."""
+    kind = column.type
+    if pa.types.is_struct(kind) and not kind.num_fields:
+        return pa.nulls(len(column))
+    if pa.types.is_struct(kind):
+        children = list(map(_filled, column.flatten()))
+        return pa.StructArray.from_arrays(children, [field.name for field in kind], mask=column.is_null())
+    if pa.types.is_list(kind):
+        column = pa.concat_arrays([column])  # `from_arrays` rejects the offsets of a slice.
+        return pa.ListArray.from_arrays(column.offsets, _filled(column.values), mask=column.is_null())
+    return column
+
+
+def _open_writer(stream: BinaryIO, schema: pa.Schema) -> Any:
+    for field in schema:
+        if _has_duration(field.type):  # Other programs would read integers without a unit.
+            raise BadOutput(f"field {field.name!r}: Parquet has no type for a timedelta: use its total_seconds()")
+    try:
+        return pq.ParquetWriter(stream, schema)
+    except pa.ArrowException as error:
+        raise BadOutput(f"Parquet has no type for columns of {', '.join(map(str, schema.types))}: {error}") from error
+
+
+def _has_duration(kind: Any) -> bool:
+    return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
+
+
+class ParquetReader(ColumnarReader):
+    """A reader of lists of dicts or record batches. `position` refers to the current row group."""
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        source = pq.ParquetFile(self._stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
+        if not self._range.start:
+            self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
+        types = ParquetTypes(source)
+        columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded)
+        calendar = ParquetCalendar(source)
+        for number in range(source.metadata.num_row_groups):
+            self._offset = _first_byte(source.metadata.row_group(number))
+            if self._range.start <= self._offset < self._range.end:
+                self._check_int96(self._stream, source, number)
+                try:
+                    for batch in source.iter_batches(rows, [number], columns, use_threads=False):
+                        yield types.restore(calendar.restore(batch))
+                except UncertainTime as error:
+                    raise self._bad(str(error)) from error
+
+    def _check_int96(self, file: Any, source: Any, number: int) -> None:
+        """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
+        leaves = (source.schema.column(leaf) for leaf in range(len(source.schema)))
+        names = [leaf.path for leaf in leaves if leaf.physical_type == "INT96" and self._wants(leaf.path)]
+        for name in [] if self._drops else names:
+            exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
+            coarse = source.read_row_group(number, [name], use_threads=False)
+            for fine, micros in zip(_numbers(exact), _numbers(coarse), strict=True):
+                if (fine != micros * 1_000).any():  # Both overflow in the same way.
+                    help = self._options.time_help()
+                    raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {help}")
+
+    def _wants(self, path: str) -> bool:
+        return not self._options.columns or path.partition(".")[0] in self._options.columns
+
+
+def _numbers(table: Any) -> Iterator[Any]:
+    """Yield the leaf values of a table's only column as an int64 array."""
+    column = table.column(0).combine_chunks()
+    while pa.types.is_nested(column.type):
+        column = column.flatten()[0] if pa.types.is_struct(column.type) else column.flatten()
+    yield column.drop_null().view(pa.int64()).to_numpy()
+
+
+def _first_byte(group: Any) -> int:
+    """Return the file offset of a row group's first page."""
+    offsets = []
+    for number in range(group.num_columns):
+        column = group.column(number)
+        offsets.append(column.data_page_offset)
+        if column.has_dictionary_page:
+            offsets.append(column.dictionary_page_offset)
+    return min(offsets, default=0)
+
+
+def _data_end(metadata: Any) -> int:
+    """Return the file offset after the last row group. Page indexes and Bloom filters may follow it."""
+    if not metadata.num_row_groups:
+        return 0
+    group = metadata.row_group(metadata.num_row_groups - 1)
+    return _first_byte(group) + sum(group.column(number).total_compressed_size for number in range(group.num_columns))

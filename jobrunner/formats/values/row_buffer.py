@@ -1,0 +1,312 @@
+"""The rows that one attempt writes to one output, from the function that yields them to the part files.
+
+    rows, tables ──► Arrow arrays ──► held in memory ──► grouped by partition ──► spool ──► one part per partition
+
+A part's schema must be known before its first byte, and the last row may still widen it. Nothing is therefore written
+until the function has finished. Parts are then written one after another, so each partition gets one file from an
+attempt, and neither memory nor the number of open files depends on the number of partitions.
+
+After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task passes them on
+as parcels (`RowBuffer.regrouped`), and the buffer of another task collects and writes those of a partition.
+
+The schema starts as that of the parts sealed so far. Once all parts are sealed, the masters rerun the tasks whose
+schema is narrower than the job's (`jobrunner.master.apply.transitions`).
+"""
+
+import json
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, islice
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.encoding.arrow import NoPythonValue, number_column, numbers_of, python_values
+from jobrunner.encoding.checksum import crc32
+from jobrunner.formats.inputs import NoRows, rows_of
+from jobrunner.formats.outputs import BadOutput, OutputFormat
+from jobrunner.formats.values import rows as row_values
+from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair
+from jobrunner.formats.values.spool import Spool, Workspace, decode_table, encode_table
+from jobrunner.formats.values.types import NoColumn
+from jobrunner.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
+from jobrunner.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
+
+_CHUNK_ROWS_MIN, _CHUNK_ROWS_MAX = 16, 4_096
+_CHUNK_BYTES = 1 << 21
+_ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
+_PARCEL_BYTES = 1 << 20
+_GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
+
+Parcel = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
+
+
+@contextmanager
+def as_bad_output() -> Iterator[None]:
+    """Convert the errors of invalid rows to BadOutput."""
+    try:
+        yield
+    except row_values.NotRow as error:
+        item = error.args[0]
+        fix = MIXED_RESULTS if is_pair(item) else "a row is a dict, a dataclass or a pydantic model"
+        raise BadOutput(f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}") from None
+    except (NoColumn, NoRows, NoPythonValue) as error:
+        raise BadOutput(str(error)) from None
+
+
+class RowBuffer:
+    """The rows of one output. Add all of them, then iterate over `parts`. Methods raise BadOutput and OSError.
+
+    schema:    The schema of the parts sealed so far, or "".
+    bytes_max: The size of the rows that are held in memory. Grouping them takes three times as much.
+    """
+
+    def __init__(
+        self, format: OutputFormat, schema: str = "", *, workspace: Workspace = Workspace(), bytes_max: int = 1 << 25
+    ) -> None:
+        self.records = 0
+        self.copies: list[dict[str, Any]] | None = None  # If set, it receives every row too.
+        self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to capture at once, given the size of the previous ones.
+        self._format, self._bytes_max = format, bytes_max
+        self._directory_names = list(format.partitioning())
+        self._partition_by = [] if format.derives_partitions else self._directory_names  # The fields among them.
+        self._unseen = set(self._partition_by)
+        self._texts = format.row_texts()
+        self._declared = format.row_schema()
+        self._target = None if self._declared is None else pa.struct(list(self._declared))
+        self._types: ColumnType = json.loads(schema) if is_row_schema(schema) else {}
+        if self._target is not None:
+            self._types = row_values.row_type(self._target)
+        self._last_type: Any = None
+        self._held: list[Any] = []
+        self._held_bytes = 0
+        self._spool, self._progress = Spool(workspace), workspace.progress
+        self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
+        self._counts = Counter[str]()  # The number of rows, by partition directory.
+        self._bytes = 0  # Of all rows.
+
+    def add_all(self, rows: Iterable[Any]) -> None:
+        """Add rows as user code yields them."""
+        source = iter(rows)
+        while True:
+            with as_bad_output():
+                chunk = row_values.capture_rows(islice(source, self._chunk_rows))
+            if not chunk:
+                return
+            self.add_rows(chunk)
+
+    def add_rows(self, rows: list[dict[str, Any]]) -> None:
+        """Add at least one captured row."""
+        self._unseen = {name for name in self._unseen if not any(name in row for row in rows)}
+        with as_bad_output():
+            if self._texts is None:
+                column = row_values.column_of(rows, self._target)
+            else:
+                columns = self._texts.encode(rows, self._partition_by)
+                for name in self._partition_by:
+                    columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
+                column = row_values.struct_of(columns, len(rows))
+            size = self._hold(column)
+        if self.copies is not None:
+            self.copies += rows
+        self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), len(rows) * _CHUNK_BYTES // (size + 1)))
+
+    def add_table(self, table: Any) -> None:
+        """Add a pa.Table or pa.RecordBatch. An empty one still contributes its columns."""
+        self._unseen -= set(table.schema.names)
+        with as_bad_output():
+            for column in row_values.capture_table(table):
+                if self._texts is None:
+                    self._hold(column if self._target is None else row_values.conform(column, self._target))
+                    if self.copies is not None:
+                        self.copies += column.to_pylist()
+                elif not len(column) and self._format.shares_schema:
+                    names = [name for name in table.schema.names if name not in self._types]
+                    kinds = {name: "null" if name in self._partition_by else "str" for name in names}
+                    self._types = row_values.widened(self._types, kinds)
+                else:
+                    batch = pa.RecordBatch.from_struct_array(column)
+                    for start in range(0, len(batch), _CHUNK_ROWS_MAX):
+                        self.add_rows(rows_of(batch.slice(start, _CHUNK_ROWS_MAX)))
+
+    def add_parcel(self, parcel: Parcel) -> None:
+        """Add rows from the `regrouped` of another buffer with the same format."""
+        types, data = parcel
+        self._unseen.clear()
+        with as_bad_output():
+            if self._texts is not None:
+                self._texts.add_types(types)
+            for batch in decode_table(data).to_batches():
+                self._hold(pa.concat_arrays([batch.to_struct_array()]))  # A copy, whose size counts `data` only once.
+
+    def _hold(self, column: Any) -> int:
+        """Hold a struct array, and return its size in bytes."""
+        if self._last_type is None or column.type != self._last_type:
+            self._types, self._last_type = (
+                row_values.widened(self._types, row_values.row_type(column.type)),
+                column.type,
+            )
+            self._check_partition_types()
+        size: int = column.get_total_buffer_size()
+        self.records += len(column)
+        self._bytes += size
+        self._held += [column] if len(column) else []
+        self._held_bytes += size + _ARRAY_BYTES * column.type.num_fields
+        if self._held_bytes >= self._bytes_max:
+            for directory, batch in self._take_held():
+                self._spooled.setdefault(directory, array("q")).append(self._spool.add(batch))
+        return size
+
+    def _check_partition_types(self) -> None:
+        for name in self._partition_by:
+            kind = self._types.get(name, "null")
+            if not isinstance(kind, str) or kind not in PARTITION_TYPES:
+                raise BadOutput(
+                    f"partition_by: field {name!r} has values of type {shown_type(kind)}, which readers disagree on as "
+                    "directory names; allowed: text, integers and dates; convert it, for example with str() or .date()"
+                )
+
+    @property
+    def schema(self) -> str:
+        """The types of all fields, on which the parts of the output must agree."""
+        return encode_schema(self._types)
+
+    @property
+    def types(self) -> str:
+        """The original types of the fields if the format writes them as text, otherwise ""."""
+        return "" if self._texts is None else self._texts.encoded_types()
+
+    def file_schema(self) -> Any:
+        """Return the pa.Schema of the part files."""
+        whole = pa.schema(list(self._struct_type())) if self._declared is None else self._declared
+        omitted = () if self._format.keeps_partition_columns else self._partition_by
+        return pa.schema([field for field in whole if field.name not in omitted], whole.metadata)
+
+    def parts(self) -> Iterator[tuple[str, Iterator[Any]]]:
+        """Yield the directory of each part, such as "day=1/" or "", and its record batches, which have `file_schema`.
+
+        An output without partitions has one part even if it has no rows.
+        """
+        last, schema = self._finish(), self.file_schema()
+        for directory in sorted(self._counts) if self._directory_names else [""]:
+            yield directory, self._batches(self._pieces(directory, last), schema, self._bytes_max // 2)
+
+    def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[Parcel]]:
+        """Instead of `parts`, yield the parcels for each of `tasks` writers. This is buffer `task` of as many.
+
+        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming that those have equal
+        shares. The writers follow from the directory's name, so the buffers agree on them.
+        """
+        last, schema = self._finish(), pa.schema(list(self._struct_type()))
+        directories: list[list[str]] = [[] for _ in range(tasks)]
+        for directory, count in sorted(self._counts.items()):
+            writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
+            first = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32) * tasks >> 32
+            directories[(first + task % writers) % tasks].append(directory)
+        for some in directories:
+            pieces = chain.from_iterable(self._pieces(directory, last) for directory in some)
+            yield self._parcels(self._batches(pieces, schema, _PARCEL_BYTES))
+
+    def _parcels(self, batches: Iterator[Any]) -> Iterator[Parcel]:
+        types = self.types
+        for batch in batches:
+            rows = max(1, 2 * _PARCEL_BYTES * len(batch) // pa.ipc.get_record_batch_size(batch))
+            for start in range(0, len(batch), rows):
+                yield types, encode_table(batch.slice(start, rows)).to_pybytes()
+
+    def _finish(self) -> dict[str, Any]:
+        """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
+        if self.records and self._unseen:
+            raise BadOutput(
+                f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
+            )
+        if reason := describe_hidden_field(self._partition_by, json.loads(self.types or self.schema)):
+            raise BadOutput(reason)
+        if self.records and not len(self.file_schema()):
+            raise BadOutput(f"the rows have no fields{' besides partition_by' if self._partition_by else ''}")
+        with as_bad_output():
+            return dict(self._take_held())
+
+    def _struct_type(self) -> Any:
+        return row_values.arrow_type(self._types) if self._target is None else self._target
+
+    def _pieces(self, directory: str, last: dict[str, Any]) -> Iterator[Any]:
+        """Yield the record batches of a partition in their original order, converted to the final type."""
+        whole = self._struct_type() if directory in self._spooled else None
+        for position in self._spooled.pop(directory, ()):
+            for batch in self._spool.read(position).to_batches():
+                with as_bad_output():
+                    column = row_values.conform(batch.to_struct_array(), whole)
+                yield pa.RecordBatch.from_struct_array(column)
+        if directory in last:
+            yield last.pop(directory)
+
+    def _batches(self, pieces: Iterator[Any], schema: Any, bytes_min: int) -> Iterator[Any]:
+        """Join small batches, since each becomes a row group or a parcel, and keep the columns of `schema`."""
+
+        def joined(batches: list[Any]) -> Any:
+            columns = [[batch.column(name) for batch in batches] for name in schema.names]
+            arrays = [pa.concat_arrays(some) if len(some) > 1 else some[0] for some in columns]
+            return pa.RecordBatch.from_arrays(arrays, schema=schema)
+
+        held, size = [], 0
+        for piece in pieces:
+            self._progress()
+            held.append(piece)
+            size += pa.ipc.get_record_batch_size(piece) + _ARRAY_BYTES * piece.num_columns
+            if size >= bytes_min:
+                yield joined(held)
+                held, size = [], 0
+        if held:
+            yield joined(held)
+
+    def _take_held(self) -> Iterator[tuple[str, Any]]:
+        """Yield the held rows as one record batch for each partition directory, and forget them."""
+        whole, held, self._held, self._held_bytes = self._struct_type(), self._held, [], 0
+        if not held:
+            return
+        batch = pa.RecordBatch.from_struct_array(
+            pa.concat_arrays([one if one.type == whole else row_values.conform(one, whole) for one in held])
+        )
+        del held
+        if not self._directory_names:
+            self._counts[""] += len(batch)
+            yield "", batch
+            return
+        names = batch.schema.names
+        keys = [batch.column(name) if name in names else pa.nulls(len(batch)) for name in self._partition_by]
+        if self._format.derives_partitions:
+            keys = self._format.derive_partitions(batch)
+        order, starts = _group(keys)
+        values = zip(*(python_values(key.take(number_column(order[starts]))) for key in keys), strict=True)
+        batch, bounds = batch.take(number_column(order)), [*starts.tolist(), len(order)]
+        for row, start, end in zip(values, bounds, bounds[1:], strict=False):
+            try:
+                directory = "".join(
+                    f"{partition_directory(*pair)}/" for pair in zip(self._directory_names, row, strict=True)
+                )
+            except ValueError as error:
+                raise BadOutput(f"partition_by: {error}") from None
+            self._counts[directory] += end - start
+            yield directory, batch.slice(start, end - start)
+
+
+def _group(keys: list[Any]) -> tuple[Any, Any]:
+    """Return the row numbers, stably ordered by group of equal keys, and where each group starts among them."""
+    codes, count = np.zeros(len(keys[0]), np.int64), 1
+    for key in keys:
+        if key.null_count < len(key):
+            plain = key.dictionary_decode() if pa.types.is_dictionary(key.type) else key
+            encoded = plain.dictionary_encode(null_encoding="encode")
+            codes, count = (
+                codes * len(encoded.dictionary) + numbers_of(encoded.indices),
+                count * len(encoded.dictionary),
+            )
+        if count > len(codes):  # Prevents an overflow.
+            distinct, codes = np.unique(codes, return_inverse=True)
+            count = len(distinct)
+    order = np.argsort(codes.astype(np.uint16) if count <= 1 << 16 else codes, kind="stable")  # Enables radix sort.
+    return order, np.flatnonzero(np.diff(codes[order], prepend=-1))

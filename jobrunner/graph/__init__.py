@@ -1,0 +1,1 @@
+"""Job definitions, which every front end builds."""

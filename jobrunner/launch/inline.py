@@ -1,0 +1,201 @@
+"""Running a job in this process, one task at a time, so that debuggers and profilers see its functions.
+
+    Job ──► the plan of a real run ──► attempts, stage by stage ──► the output committer
+
+There are no masters and no retries. The input, the shuffle and the commit are those of a real run.
+`testing.run_inline` uses the same functions with lists in place of files.
+"""
+
+import bdb
+import logging
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.commit.committer import OutputCommitter
+from jobrunner.commit.registry import committer_for
+from jobrunner.errors import CommitRefused, Fatal, SpecError, StorageFailed
+from jobrunner.functions.pickling import register_classes
+from jobrunner.functions.random_numbers import generators_borrowed
+from jobrunner.functions.slot_state import new_slot, random_state_kept
+from jobrunner.graph.definition import JobDefinition
+from jobrunner.ids import AttemptId, StageName
+from jobrunner.launch.rollback import Checkpoint
+from jobrunner.planner.build import BuiltJob
+from jobrunner.planner.plan import JobPlan
+from jobrunner.protocol.client import JobError, JobState, JobStatus, OutputTotals, StageStatus, without_phases
+from jobrunner.protocol.host import default_slots
+from jobrunner.protocol.run_options import LaunchOptions, resolve_options
+from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners, written_counters
+from jobrunner.runtime.inputs import FILES, TaskStorage
+from jobrunner.runtime.job_code import JobCode
+from jobrunner.runtime.replay import LocalAttempts
+from jobrunner.runtime.user_code import describe_failure, original_error
+from jobrunner.shipping.bundle import open_code
+from jobrunner.shipping.loading.side_files import files_here
+from jobrunner.shipping.packing.pickling import snapshot_of, step_codes
+from jobrunner.shipping.packing.snapshot import JobSnapshot
+from jobrunner.spec.file_counts import too_many_bad_records
+from jobrunner.spec.settings import Settings
+from jobrunner.spec.stage_counters import confirmed_suspicion
+from jobrunner.submission.exclusive import exclusive
+from jobrunner.submission.leftovers import clean_up_leftovers
+from jobrunner.submission.prepare import JobRequest, prepare, sentinel
+
+logger = logging.getLogger(__name__)
+
+_NEEDS_CLUSTER = ("cluster", "ray", "masters", "workers", "resume", "checkpoint")
+
+
+class LocalJob:
+    """The tasks of a job in this process. As on a cluster, each starts from the current globals and closures.
+
+    After `run`, `counters` has the job's counters, and `sealed` the winner of each partition of the output.
+    """
+
+    def __init__(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
+        self._job, self._snapshot, self._code = job, snapshot, code
+        self.isolated = Checkpoint(snapshot).isolated
+        self.counters: Counter[str] = Counter()
+        self.sealed: dict[AttemptId, OutputDone] = {}
+        self.done: Counter[str] = Counter()  # Finished tasks, by stage.
+        self.attempt: AttemptId | None = None  # The latest to start.
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Set up this process as a worker would, with the job's classes and side files."""
+        snapshot = self._snapshot
+        register_classes(snapshot.classes)
+        with (
+            random_state_kept(),  # Each task reseeds the generators.
+            generators_borrowed(snapshot.generators.values()),
+            files_here(open_code(self._code).files),
+        ):
+            yield
+        if changed := snapshot.changed_values():
+            warning = (
+                "%s: a task may have changed this object, which an inline run cannot undo; compare with a real run"
+            )
+            logger.warning(warning, ", ".join(changed))
+
+    def run(self, plan: JobPlan, storage: TaskStorage = FILES) -> None:
+        """Run all tasks. Propagates their errors, and raises Fatal where the masters would fail the job."""
+        keeps = self._job.keeps_processes
+        with (
+            tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
+            self.isolated() if keeps else nullcontext(),
+            new_slot(),
+        ):
+            attempts = LocalAttempts(JobCode(plan, "", step_codes(self._job)), Path(home), storage=storage)
+            self._run_stages(attempts.run if keeps else self.isolated()(attempts.run), plan)
+
+    def _run_stages(self, run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> None:
+        """As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py)."""
+        schemas = dict[str, str]()
+
+        def run_and_seal(attempt: AttemptId) -> MapDone | OutputDone:
+            self.attempt = attempt
+            done = run(attempt, schemas=schemas)
+            if isinstance(done, OutputDone):  # A writer either widens the given schema or raises.
+                self.sealed[msgspec.structs.replace(attempt, attempt=0)] = done
+                schemas.update({file.output: file.schema for file in done.files if file.schema})
+            return done
+
+        parents = {str(stage.name): [edge.source for edge in stage.edges] for stage in plan.stages}
+        for stage in plan.stages:
+            for partition in range(stage.tasks):
+                done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
+                self.counters.update(done.counters | written_counters(done))
+                self.done[stage.name] += 1
+                if message := too_many_bad_records(self.counters, plan.input.bad_records_max):
+                    raise Fatal(message)
+            if found := confirmed_suspicion(parents, self.done, self.counters):
+                self.attempt = AttemptId(plan.job, StageName(found[0]), 0, 0)
+                raise Fatal(found[1])
+        for attempt, done in list(self.sealed.items()):
+            own = {file.output: "" for file in done.files if file.records}
+            own |= {file.output: file.schema for file in done.files if file.schema}
+            if any(schema != schemas.get(output, "") for output, schema in own.items()):
+                run_and_seal(msgspec.structs.replace(attempt, attempt=1))
+
+
+@exclusive()
+def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, launch: LaunchOptions) -> JobStatus:
+    """Run a job to completion for the option `inline`, and return its final status.
+
+    `launch` has the launch options that were given. Raises SpecError, and the errors of a commit.
+    """
+    given = {**request.options, **launch}
+    for name in (name for name in _NEEDS_CLUSTER if given.get(name)):
+        raise SpecError(f"inline: given together with {name}, allowed: one of them")
+    if settings.output.external_lock:
+        raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
+    settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
+    slots = default_slots(settings, slots=resolve_options(LaunchOptions, launch)["slots"])
+    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
+    built = prepare(job, request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
+    job = request.applied_to(job)
+    local, committer = LocalJob(job, snapshot_of(job), built.blobs[built.plan.code]), committer_for(built.plan)
+    with sentinel(built.plan):
+        try:
+            committer.set_up()
+            error = _run_tasks(local, built.plan, settings)
+        except BaseException:
+            committer.clean_up()
+            raise
+    error = error or _publish(committer, local, built.plan)
+    try:
+        committer.clean_up()
+    except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
+        logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
+    return _status(built, local, error)
+
+
+def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError | None:
+    try:
+        with local.entered():
+            local.run(plan)
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:  # SystemExit also fails an attempt.
+        if isinstance(original_error(error), bdb.BdbQuit):
+            raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
+        failure, task = describe_failure(error), str(local.attempt.task) if local.attempt else None
+        record = failure.record if settings.attempt.show_record else ""
+        return JobError(failure.cause, failure.message, task, None, failure.traceback or None, failure.position, record)
+    return None
+
+
+def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobError | None:
+    """Publish the output. If this is interrupted, the staged files stay for `jobrunner recover`."""
+    winners = [
+        Winner(plan.output_partition(done.attempt), done.attempt.attempt, done.token, done.files)
+        for done in local.sealed.values()
+    ]
+    try:
+        committer.publish(Winners(winners, dict(sorted(without_phases(local.counters).items()))))
+    except CommitRefused as error:
+        return None if committer.retract() == "published" else JobError("commit_refused", str(error))
+    return None
+
+
+def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStatus:
+    submit, labels = built.submit, built.submit.labels
+    stages = [
+        StageStatus(
+            one.name, one.kind, one.tasks, local.done[one.name], 0, {}, edges=one.edges, label=labels.get(one.name, "")
+        )
+        for one in submit.stages
+    ]
+    files = [] if error else [file for done in local.sealed.values() for file in done.files]
+    return JobStatus(
+        submit.job, submit.name, JobState.FAILED if error else JobState.COMMITTED, None, submit.output,
+        submit.submitted_ms, time.time_ns() // 1_000_000, stages, dict(sorted(local.counters.items())), error, True, 0,
+        submit.not_promised, user=submit.user, params=submit.params, command=submit.command, sources=submit.sources,
+        written=OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files)),
+    )  # fmt: skip

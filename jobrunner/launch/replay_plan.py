@@ -1,0 +1,74 @@
+"""The plan with which `jobrunner replay` runs an attempt: optionally with new code, and reusing upstream tasks."""
+
+import contextlib
+import dataclasses
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.registry import describe_format
+from jobrunner.graph.definition import Input, JobDefinition
+from jobrunner.ids import AttemptId
+from jobrunner.planner.plan import JobPlan
+from jobrunner.resume.matching import History
+from jobrunner.resume.stores import Store, checkpoint_store, new_id
+from jobrunner.resume.submitter.resumption import JobCodeFingerprints, with_reusable
+from jobrunner.shipping.bundle import open_code, pack_code
+from jobrunner.shipping.packing.pickling import pack_job, snapshot_of
+from jobrunner.spec.plan_values import InputPlan
+
+
+def plan_replay(
+    plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[Store], job: JobDefinition | None
+) -> tuple[JobPlan, bytes]:
+    """Return the plan and the code bundle for a replay, which keeps no work itself.
+
+    With `job`, its functions replace the submitted ones. Raises SpecError if it does not fit the plan.
+    """
+    history = _history(plan, stores) if plan.stage(attempt.stage).edges else None
+    if job is not None:
+        plan, code = _with_code(plan, code, job, history)
+    if plan.resume is None:
+        return plan, code
+    if history is not None:
+        plan = with_reusable(plan, history)[0]
+    assert plan.resume is not None
+    upstream = {name: tasks for name, tasks in plan.resume.reusable.items() if history and name != attempt.stage}
+    return replace(plan, resume=replace(plan.resume, bytes_max=0, checkpoint="", reusable=upstream)), code
+
+
+def _history(plan: JobPlan, stores: Iterable[Store]) -> History | None:
+    if plan.resume is None:
+        return None
+    history = History(plan.resume.lineage)
+    if plan.resume.checkpoint:
+        stores = [*stores, checkpoint_store(plan.resume.checkpoint, plan.resume.checkpoint_key)]
+    for store in stores:
+        with contextlib.suppress(OSError, JobrunnerError):  # Those tasks run instead.
+            history.add(store)
+    return history if history.runs else None
+
+
+def _with_code(plan: JobPlan, code: bytes, job: JobDefinition, history: History | None) -> tuple[JobPlan, bytes]:
+    for what, found, allowed in (
+        ("stages", [node.name for node in job.stages], [stage.name for stage in plan.stages if not stage.is_side]),
+        ("named outputs", list(job.named_outputs), list(plan.named_outputs)),
+        ("input formats", _format_names(job.sources), _format_names(plan.sources)),
+    ):
+        if found != allowed:
+            submitted = f"those of the submitted job: {', '.join(allowed) or 'none'}"
+            raise SpecError(f"--code: found a job with the {what} {', '.join(found) or 'none'}, allowed: {submitted}")
+    # The shipped files stay as they were submitted, since they may have come from the command line.
+    job, before = dataclasses.replace(job, files=(), archives=(), requirements=()), open_code(code)
+    snapshot = snapshot_of(job)
+    bundle = open_code(pack_job(job, snapshot=snapshot))
+    code = pack_code(replace(bundle, files=before.files, requirements=before.requirements))
+    if plan.resume is not None:
+        plan = replace(plan, resume=replace(plan.resume, run=new_id()))
+        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, history)
+    return plan, code
+
+
+def _format_names(sources: Iterable[Input | InputPlan]) -> list[str]:
+    return [describe_format(source.format)["type"] for source in sources]

@@ -1,0 +1,52 @@
+"""The identity of this machine, its default number of slots, and its addresses."""
+
+import socket
+from functools import cache
+
+from jobrunner.errors import SpecError
+from jobrunner.protocol.values import HostInfo
+from jobrunner.rpc.address import ip_of
+from jobrunner.spec.settings import Settings, WebSection
+from jobrunner.system import portable
+
+
+@cache
+def this_host() -> HostInfo:
+    """Return the identity of this machine. Hosts with the same boot_id and pid_namespace see each other's pids.
+
+    Both are empty if the system does not provide them.
+    """
+    return HostInfo(socket.gethostname(), *portable.pid_space())
+
+
+def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = None) -> int:
+    """Return the number of slots per worker: `slots` or `worker.slots` if set, else CPUs per worker, at least 1."""
+    return slots or settings.worker.slots or max(1, portable.cpu_count() // max(1, workers))
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether `host` denotes loopback on every machine, without a DNS lookup."""
+    ip = ip_of(host)
+    return ip.is_loopback if ip else host.lower() == "localhost"
+
+
+def ui_address(section: WebSection) -> tuple[str, int] | None:
+    """Return the host and port of `web.listen`, or None if it is not set. Raises SpecError."""
+    if not section.listen:
+        return None
+    host, _, port = section.listen.rpartition(":")
+    if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+        raise SpecError(f"web.listen: found {section.listen!r}, allowed: host:port, such as 0.0.0.0:7180")
+    if bool(section.tls_cert) != bool(section.tls_key):
+        raise SpecError("web.tls_cert, web.tls_key: set both or neither")
+    if not section.tls_cert and not is_loopback(host):
+        raise SpecError(
+            f"web.listen: {host} is not loopback, which needs web.tls_cert and web.tls_key. Behind a proxy on this "
+            f"machine: 127.0.0.1:{port}"
+        )
+    return host.strip("[]"), int(port)
+
+
+def same_pid_space(other: HostInfo) -> bool:
+    mine = this_host()
+    return bool(mine.boot_id) and (mine.boot_id, mine.pid_namespace) == (other.boot_id, other.pid_namespace)

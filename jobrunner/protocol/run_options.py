@@ -1,0 +1,407 @@
+"""The options of a run. Each is declared once, with its type, default, help text and validation.
+
+    DataOptions ─┬─► SubmitOptions ─┬─► Client.submit, `jobrunner submit`, POST /api/v1/jobs
+    JobOptions ──┘                  └─┬─► RunOptions ──► Job.run, `jobrunner run`
+    LaunchOptions ────────────────────┘
+
+The groups are TypedDicts, so that type checkers understand `**options: Unpack[RunOptions]`. Masters and workers import
+this module too, so it must stay cheap to import.
+"""
+
+import inspect
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
+from os import PathLike
+from typing import Annotated, Any, Literal, Required, TypedDict, TypeVar, cast, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from jobrunner.errors import SpecError
+from jobrunner.ids import parse_job_id
+from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
+from jobrunner.spec.params import Params
+from jobrunner.spec.settings import Settings
+from jobrunner.storage.urls import plain_url
+
+Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
+Group = TypeVar("Group", bound=Mapping[str, object])
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+_NAME_MAX = 200  # Maximum length of a user or queue name.
+_PARAMS_MAX = 1_000
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """The values that an option accepts."""
+
+    parse: Callable[[str, Any], Any]  # Takes the option's name and value. Returns it normalized, or raises SpecError.
+    json_type: Any = None  # Its type in REST, which also determines the command-line syntax. None: only in Python.
+    metavar: str = ""
+
+
+class Option(msgspec.Struct, frozen=True):
+    """The declaration of one option. `help` is shared by Python, the command line and REST."""
+
+    kind: Kind
+    help: str
+    default: Any = None
+    shown_default: str = ""  # Describes a default that is not a plain value.
+    flag: str = ""  # Command-line flag, if it is not --option-name.
+
+    @property
+    def default_text(self) -> str:
+        """The default for help texts, or "" if there is nothing to show."""
+        return self.shown_default or str(self.default or "")
+
+
+# --- kinds of values --------------------------------------------------------------------------------------------------
+
+
+def typed(json_type: Any, allowed: str, metavar: str = "") -> Kind:
+    """Return the value kind for a msgspec type. `allowed` describes them in error messages."""
+
+    def parse(name: str, value: object) -> object:
+        try:
+            return msgspec.convert(str(value) if isinstance(value, str) else value, json_type)  # Unwrap a StrEnum.
+        except msgspec.ValidationError:
+            raise _invalid(name, value, allowed) from None
+
+    return Kind(parse, json_type, metavar)
+
+
+def integer(low: int, high: int | None = None) -> Kind:
+    allowed = f"an integer, at least {low}" if high is None else f"an integer from {low} to {high}"
+    return typed(Annotated[int, msgspec.Meta(ge=low, le=high)], allowed, "N")
+
+
+def choice(*names: str, metavar: str = "") -> Kind:
+    return typed(Literal[names], (" or " if len(names) == 2 else ", ").join(names), metavar or "|".join(names))
+
+
+def parse_urls(name: str, value: object) -> tuple[str, ...]:
+    """Normalize a path or URL, or an iterable of them. Raises SpecError."""
+    values = (value,) if isinstance(value, str | PathLike) else value
+    if isinstance(values, bytes) or not isinstance(values, Iterable):
+        raise _invalid(name, value, "a path or URL, or several")
+    urls = tuple(_parse_url(name, url) for url in values)
+    check_utf8(name, urls)
+    return urls
+
+
+def check_utf8(name: str, texts: Iterable[str]) -> None:
+    """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
+    bad = [text for text in texts if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
+    if bad:
+        more = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
+        raise SpecError(f"{name}: found {bad[0]!r}{more}, allowed: names and text in UTF-8")
+
+
+def _parse_path(name: str, value: object) -> str:
+    path = os.fspath(value) if isinstance(value, PathLike) else value
+    if not isinstance(path, str) or "\0" in path:
+        raise _invalid(name, value, "a path or URL")
+    return path
+
+
+def _parse_url(name: str, value: object) -> str:
+    return plain_url(_parse_path(name, value), name)
+
+
+def _parse_items(name: str, value: object) -> object:
+    from jobrunner.formats.values.items import check_items
+
+    return check_items(value)
+
+
+def _parse_params(name: str, value: object) -> Params:
+    if not isinstance(value, Mapping):
+        raise _invalid(name, value, "names with values, as a dict")
+    params = {str(key): _parameter(given) for key, given in value.items() if given is not None}
+    if len(params) > _PARAMS_MAX:
+        raise SpecError(f"{name}: found {len(params)} parameters, allowed: at most {_PARAMS_MAX}")
+    for key in params:
+        if not re.fullmatch(r"[\w-]+", key):
+            raise _invalid(name, key, "a name made of letters, digits, _ and -")
+    check_utf8(name, map(str, params.values()))
+    return params
+
+
+def _parameter(value: object) -> str | bool:
+    if type(value).__name__ in ("bool", "bool_"):  # Python's or numpy's.
+        return bool(value)
+    return str(value)
+
+
+def _parse_name(name: str, value: object) -> str:
+    if not isinstance(value, str) or len(value) > _NAME_MAX or not value.isprintable():
+        raise _invalid(name, value, f"up to {_NAME_MAX} printable characters")
+    return value
+
+
+def _parse_job_id(name: str, value: object) -> str:
+    if not isinstance(value, str):
+        raise _invalid(name, value, "text, j-... or a uuid")
+    try:
+        return parse_job_id(value)
+    except ValueError as error:
+        raise SpecError(f"{name}: {error}") from error
+
+
+def _parse_settings(name: str, value: object) -> object:
+    if not isinstance(value, Settings | Mapping):
+        raise _invalid(name, value, 'a dict {"section.key": value}')
+    return value
+
+
+def _parse_ray(name: str, value: object) -> object:
+    if not isinstance(value, bool) and not (isinstance(value, str) and re.fullmatch(r"[^/\s]+:\d{1,5}", value)):
+        raise _invalid(name, value, "True, or the host:port of a Ray head, such as head:6379")
+    return value
+
+
+def _invalid(name: str, value: object, allowed: str) -> SpecError:
+    return SpecError(f"{name}: found {value!r}, allowed: {allowed}")
+
+
+_URL = Kind(_parse_url, Annotated[str, msgspec.Meta(min_length=1)], "URL")
+_URLS = Kind(parse_urls, tuple[str, ...], "URL")
+_PARAMS = Kind(_parse_params, dict[str, str], "K=V")
+_NAME = Kind(_parse_name, str, "NAME")
+_JOB_ID = Kind(_parse_job_id, str, "UUID")
+_OF_JOB = Kind(lambda name, value: value)
+
+
+# --- declarations -----------------------------------------------------------------------------------------------------
+
+
+class DataOptions(TypedDict, total=False):
+    """What a job reads and writes."""
+
+    input: Annotated[Urls, Option(_URLS, "Files, directories, globs or URLs, unless the job has its own.", ())]
+    items: Annotated[
+        Iterable[Any] | None,
+        Option(Kind(_parse_items), "Picklable values for the map function, instead of `input`. Each is one record."),
+    ]
+    output: Required[Annotated[str | PathLike[str], Option(_URL, "Output directory to create.")]]
+
+
+class JobOptions(TypedDict, total=False):
+    """How a job runs, on any cluster."""
+
+    mappers: Annotated[
+        int | None,
+        Option(
+            integer(1, 1_000_000),
+            "Approximate number of map tasks.",
+            shown_default="by input size; all slots for items, Files(), async maps and setup_slot()",
+        ),
+    ]
+    reducers: Annotated[int | None, Option(integer(0), "Number of output files.", shown_default="one per slot")]
+    params: Annotated[
+        Mapping[str, object] | None,
+        Option(_PARAMS, "Job parameters, which functions read as strings with param(NAME).", flag="--param"),
+    ]
+    if_exists: Annotated[
+        Literal["error", "replace", "replace-all"],
+        Option(
+            choice("error", "replace", "replace-all"),
+            "Reject an existing output, or replace that of an earlier job. Only replace-all may drop partitions.",
+            "error",
+        ),
+    ]
+    limit: Annotated[
+        int | None,
+        Option(integer(1, 2**63 - 1), "A trial: read only the first N records of each source.", shown_default="all"),
+    ]
+    job_id: Annotated[
+        str | None, Option(_JOB_ID, "Job id, as j-... or a UUID. Resubmitting with the same id is idempotent.")
+    ]
+    resume: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "Reuse the finished tasks of the last failed, killed or interrupted run with this output, where their "
+            "code, parameters and input are unchanged.",
+            False,
+        ),
+    ]
+    ignore_code_changes: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "When resuming, also reuse tasks whose map or reduce function has changed. Use it only if their earlier "
+            "output is still right.",
+            False,
+        ),
+    ]
+    checkpoint: Annotated[
+        str | PathLike[str] | None,
+        Option(_URL, "Also keep finished work on this shared storage, so that it outlives workers and the cluster."),
+    ]
+    name: Annotated[str, Option(typed(str, "text", "NAME"), "Name to show for the job, unless it has its own.", "")]
+    queue: Annotated[str, Option(_NAME, "Queue whose share of the slots the job uses.", DEFAULT_QUEUE)]
+    priority: Annotated[
+        str,
+        Option(
+            choice(*map(str, Priority), metavar="LEVEL"),
+            "Priority among your jobs in the queue: very-high, high, normal, low or very-low.",
+            Priority.NORMAL.value,
+        ),
+    ]
+    slots_max: Annotated[int | None, Option(integer(1, 10**9), "Maximum slots used at once.", shown_default="no limit")]
+    user: Annotated[str, Option(_NAME, "Submit on behalf of another user, using their share of the slots.", "")]
+
+
+class LaunchOptions(TypedDict, total=False):
+    """Where a job runs: on an existing cluster, or on a temporary one of the given size."""
+
+    cluster: Annotated[
+        str | PathLike[str] | None,
+        Option(Kind(_parse_path), "Directory of a running cluster.", shown_default="start a temporary local cluster"),
+    ]
+    ray: Annotated[
+        bool | str,
+        Option(
+            Kind(_parse_ray, bool),
+            "Run on Ray: the program's, the local one, or else a new one. Workers fill its free CPUs by default. "
+            'In Python, "head:6379" names another Ray.',
+            False,
+        ),
+    ]
+    inline: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "Run all tasks in this process, one at a time, so that breakpoint() and profilers work.",
+            False,
+        ),
+    ]
+    masters: Annotated[
+        int | None, Option(integer(1, 7), "Masters to start for this job.", shown_default="cluster.masters, which is 3")
+    ]
+    workers: Annotated[int, Option(integer(1, 64), "Workers to start for this job.", 1)]
+    slots: Annotated[
+        int | None, Option(integer(1, 1024), "Concurrent tasks per worker.", shown_default="CPUs / workers")
+    ]
+    settings: Annotated[
+        Settings | Mapping[str, object] | None,
+        Option(Kind(_parse_settings), 'Settings as {"section.key": value}. conf/local.toml lists all keys.'),
+    ]
+
+
+class SubmitOptions(DataOptions, JobOptions):
+    """The options for submitting a job to a running cluster."""
+
+
+class RunOptions(SubmitOptions, LaunchOptions):
+    """The options for running a job to completion."""
+
+
+class TaskOptions(TypedDict, total=False):
+    """What the tasks of a dataset need. These are arguments of `Job`, which validates them."""
+
+    files: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Files to ship, which tasks open by name.", ())]
+    archives: Annotated[Sequence[str | PathLike[str]], Option(_OF_JOB, "Archives to ship and unpack.", ())]
+    requirements: Annotated[
+        str | PathLike[str] | Sequence[str], Option(_OF_JOB, "A requirements file, or a list of its lines.", ())
+    ]
+    depends_on: Annotated[
+        Sequence[str | PathLike[str]], Option(_OF_JOB, "Files or URLs whose change makes `resume` rerun all tasks.", ())
+    ]
+    cpus: Annotated[float | None, Option(_OF_JOB, "CPUs per task.", shown_default="one slot's share")]
+    memory: Annotated[
+        int | str | None, Option(_OF_JOB, 'Memory per task, such as "4GiB".', shown_default="one slot's share")
+    ]
+    gpus: Annotated[int | None, Option(_OF_JOB, "GPUs per task.")]
+
+
+class WriteOptions(JobOptions, LaunchOptions, TaskOptions):
+    """The options for writing a dataset, which has its own input."""
+
+
+class CollectOptions(WriteOptions, total=False):
+    """The options for bringing a dataset's records into this process."""
+
+    output: Annotated[
+        str | PathLike[str] | None,
+        Option(
+            _URL,
+            "Directory to create for passing the result, which is kept. Needed if workers run on other hosts.",
+            shown_default="a temporary local directory",
+        ),
+    ]
+
+
+# --- what front ends derive from the declarations ---------------------------------------------------------------------
+
+
+@cache
+def declared(group: Any) -> dict[str, Option]:
+    """Return the options of a group by name, in declaration order."""
+    hints = get_type_hints(group, include_extras=True)
+    annotated = {name: get_args(hint)[0] if get_origin(hint) is Required else hint for name, hint in hints.items()}
+    return {name: get_args(hint)[1] for name, hint in annotated.items()}
+
+
+def is_required(group: Any, name: str) -> bool:
+    return name in group.__required_keys__
+
+
+def flag_of(name: str, option: Option) -> str:
+    """Return an option's command-line flag, such as --slots-max."""
+    return option.flag or "--" + name.replace("_", "-")
+
+
+def check_names(group: Any, given: Mapping[str, object]) -> None:
+    """Raise TypeError, as for keyword arguments, if an option is unknown or a required one is missing."""
+    for name in given:
+        if name not in declared(group):
+            from jobrunner.spec.setting_keys import nearest
+
+            raise TypeError(f"unknown option {name!r}{nearest(name, declared(group))}")
+    for name in declared(group):
+        if is_required(group, name) and name not in given:
+            raise TypeError(f"missing required option {name!r}")
+
+
+def select_options(group: type[Group], given: Mapping[str, object]) -> Group:
+    """Return the given options that belong to `group`."""
+    return cast(Group, {name: value for name, value in given.items() if name in declared(group)})
+
+
+def resolve_options(group: type[Group], given: Mapping[str, object]) -> Group:
+    """Return all options of `group`: the given ones validated and normalized, and the others with their defaults.
+
+    Raises SpecError for an invalid value, and the errors of `check_names`.
+    """
+    check_names(group, given)
+    resolved = {}
+    for name, option in declared(group).items():
+        value = given.get(name, option.default)
+        is_default = value is option.default and not is_required(group, name)
+        resolved[name] = value if is_default else option.kind.parse(name, value)
+    return cast(Group, resolved)
+
+
+def takes_options(group: Any) -> Callable[[Function], Function]:
+    """Expand a function's `**options` into the options of `group`, in its signature and its docstring."""
+
+    def decorate(function: Function) -> Function:
+        signature, types = inspect.signature(function), get_type_hints(group)
+        parameters = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
+        lines = [inspect.cleandoc(function.__doc__ or ""), ""]
+        width = max(map(len, types)) + 1
+        for name, option in declared(group).items():
+            default = inspect.Parameter.empty if is_required(group, name) else option.default
+            parameters.append(
+                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=types[name])
+            )
+            note = f" Default: {option.default_text}." if option.default_text else ""
+            lines.append(f"{name + ':':<{width}} {option.help}{note}")
+        function.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+        function.__doc__ = "\n".join(lines)
+        return function
+
+    return decorate

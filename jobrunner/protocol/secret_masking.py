@@ -1,0 +1,308 @@
+"""Redaction of secrets from the parameters, command lines and errors that `status` displays.
+
+The submitter redacts parameters and commands, so the masters never store secrets in these fields. Functions still
+receive the real parameters through the plan, which `status` does not display. A value is redacted if its name or format
+suggests a secret, and these heuristics err on the side of redacting.
+
+Free text must stay readable, so `sanitize` knows fewer names: `KeyError: 'day'` and `key=len` are no secrets.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from urllib.parse import quote, quote_plus, unquote
+
+from jobrunner.encoding.terminal import escape_controls
+from jobrunner.storage.urls import shown_url
+
+HIDDEN = "***"
+COMMAND_CHARS_MAX = 1_000  # Every master keeps this in memory and in its snapshots.
+VALUE_CHARS_MAX = 200
+PARAMS_MAX = 20
+
+_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+_SECRET_WORDS = frozenset(
+    {"auth", "bearer", "cookie", "cred", "creds", "dsn", "jwt", "key", "keys", "otp", "pass", "passwd", "pin",
+     "private", "pw", "pwd", "sas", "sig", "signature"}
+)  # fmt: skip
+_SECRET_PARTS = re.compile(
+    r"secret|passw|passphrase|credential|token|(api|access|private|account|shared)[._-]?key", re.I
+)
+_KEY_OF_ACCOUNT = re.compile(r"(api|access|account|shared|encryption|signing|master|license|ssh)[._-]?key", re.I)
+_HARMLESS_ENDS = frozenset({"file", "path", "dir"})  # `token_file` is the location of a secret, not a secret.
+_SECRET_FORMS = re.compile(
+    r"-----BEGIN |\beyJ[\w-]{8,}\.|\b(AKIA|ASIA)[A-Z0-9]{12,}|\b(gh[a-z]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|hf_|"
+    r"npm_|pypi-|dop_v1_|sq0|rk_live_|pk_live_|sk_live_)\w{8,}|\b(bearer|basic)\s+\S{8,}",
+    re.IGNORECASE,
+)
+_RANDOM = re.compile(r"[A-Za-z0-9+/=_.~-]{20,}\Z")
+_HEXADECIMAL = re.compile(r"(?<![0-9a-f])[0-9a-f]{32,}(?![0-9a-f])", re.IGNORECASE)
+_SURE_NAME = re.compile(
+    r"(secrets?|passw(or)?d|passphrase|credentials?|token|signature|authorization|cookie|(?<![a-z])(pwd?|pass|sig)"
+    r"|(api|access|private|account|shared|secret)[._-]?key)\d*\Z",
+    re.IGNORECASE,
+)
+# An environment variable whose secret word is not the last, as in DB_PASSWORD_PROD but not in TOKEN_URL.
+_SURE_VARIABLE = re.compile(r"(?<![A-Z])(?:SECRET|PASSW(?:OR)?D|PASSPHRASE|TOKEN|API_?KEY)_[A-Z0-9_]++\Z")
+_HARMLESS_VARIABLE = re.compile(r"_(?:FILE|PATH|DIR|URL|URI|ENDPOINT|NAME|IDS?|TYPE|COUNT|LENGTH|LIMIT|TTL)\Z")
+# In the name of a parameter, these usually refer to data, as in `sort_key` and `max_tokens`.
+_AMBIGUOUS_WORDS = frozenset({"key", "keys", "tokens", "tokenizer"})
+_PLAIN_WORDS = re.compile(r"(?:(?:[A-Z]?[a-z]{1,15}+){1,4}+|[A-Z]{1,15}+|\d{1,7}+)(?:[_.,/ -]++|\Z)")
+_URL_DELIMITERS = "!#$%&'()*+,/:;=?@[]"  # HTTP libraries leave these unquoted.
+_VALUE_CHARS_MIN = 6  # Masking a shorter secret wherever it occurs would garble the text.
+
+# The leader applies the following patterns to the errors of jobs, so they must take linear time.
+_URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Or the query alone, as HTTP libraries report it.
+# The lookahead tells a password from a port. `shown_url` knows only passwords without a slash.
+_URL_PASSWORD = re.compile(r"""(?P<before>://[^/@:\s\[]*+:)(?!\d*+[/?#"',])[^@\s]{1,200}+(?=@)""")
+_URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")  # Other schemes have a user or a container here.
+_KNOWN_FORMS = re.compile(
+    r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----(?:[^-]|-(?!----))*+|(?<![\w-])(?:eyJ[\w-]{8,}+\.[\w.-]++"
+    r"|(?:AKIA|ASIA)[A-Z0-9]{16}|(?:gh[opsu]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|pypi-|[rs]k_live_)[\w-]{16,}+"
+    r"|(?:hf|npm)_[A-Za-z0-9]{30,}+|j[rc]_(?:view|submit|operate)_[\w.@-]{32,}+|Bearer [\w.~+/=-]{16,}+)"
+)
+_USER_OPTION = re.compile(
+    r"""(?<![^\s"'`])(?P<before>(?:-u|--user)[ =]["']?[^\s:]{1,100}+:)[^\s"'`]++"""
+)  # As in curl.
+# As in `"password": "..."`, `AccountKey=...`, `env["TOKEN"] = ...`, `password: str = ...`, `--password ...` and
+# `['--password', '...']`.
+_ANNOTATION = r": (?:str|bytes|SecretStr|Final|Optional|Any)(?:\[\w{1,20}+\])?(?: \| None)? = "
+_NAME = re.compile(
+    r"""(?<![\w.-])(?:(?P<name>[\w.-]++)\\?(?:["'](?:\](?= ?=))?)?"""
+    rf"""(?P<operator>{_ANNOTATION}|[ \t]*+(?::|=(?!=))[ \t]*+)"""
+    r"""|(?P<option>--?[\w.-]++)(?:["'],)?[ \t]++(?!-))(?P<quote>b?\\?["'])?"""
+)
+_QUOTED = {'"': re.compile(r'(?:\\[^\n]|[^"\n])*+'), "'": re.compile(r"(?:\\[^\n]|[^'\n])*+")}
+_ESCAPED = re.compile(r"""(?:(?!\\["'])[^\n])*+""")  # A quoted value inside another one.
+_CALL = re.compile(r"[\w.]{1,100}+[(\[]")
+# A separator ends a bare value only if another name follows it.
+_BARE = re.compile(
+    r"(?:(?i:bearer|basic|token|api-?key|negotiate|ntlm) )?"
+    r"""(?:(?![;&,][\w.-]{1,40}=[^=]|["'`,)\]}]{1,8}(?:[\s;:]|\Z))\S)*+"""
+)
+_HEADER = re.compile(r"(?:Authorization|[Cc]ookie): *\Z")  # The values of these HTTP headers have several words.
+_LINE = re.compile(r"[^\r\n]*+")
+
+
+def mask_value(name: str, value: str) -> str:
+    """Return the truncated value, or `***` if its name or format suggests a secret."""
+    if _is_secret_name(name) or _looks_secret(value):
+        return HIDDEN
+    return _shorten(_mask_word(value), VALUE_CHARS_MAX)
+
+
+def mask_params(params: Mapping[str, str]) -> dict[str, str]:
+    """Return the first PARAMS_MAX parameters by name, redacted for display."""
+    shown = {name: mask_value(name, params[name]) for name in sorted(params)[:PARAMS_MAX]}
+    return shown if len(shown) == len(params) else {**shown, "...": f"{len(params) - len(shown)} more"}
+
+
+def mask_command(arguments: Sequence[str]) -> str:
+    """Return a command as a shell-quoted string, with secrets redacted."""
+    return _shorten(shlex.join(_mask_arguments(arguments)), COMMAND_CHARS_MAX)
+
+
+def program_command(arguments: Sequence[str]) -> str:
+    """Return the command line of a program that uses jobrunner, omitting its arguments, which may contain secrets."""
+    if not arguments or arguments[0] in ("", "-c"):
+        return ""
+    command = shlex.join(["python", shown_url(arguments[0])])
+    return _shorten(f"{command} ..." if len(arguments) > 1 else command, COMMAND_CHARS_MAX)
+
+
+def sanitize(text: str) -> str:
+    """Return free text, such as an error, with its recognizable secrets masked and its control characters escaped."""
+    return escape_controls(mask_text(text))
+
+
+def mask_text(text: str) -> str:
+    """Mask the recognizable secrets in free text."""
+    text = _URL.sub(lambda match: shown_url(f"://{match[0]}").removeprefix("://"), text)
+    text = _mask_user_info(text)
+    text = _KNOWN_FORMS.sub(HIDDEN, text)
+    return _mask_named(text, _is_sure_name)
+
+
+def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]) -> list[str]:
+    """Return the secrets among a job's parameters and among environment variables, for `mask_values`."""
+    values: set[str] = set()
+    for name, value in params.items():
+        values.update(_secrets_of_param(name, str(value)))
+    for source in variables:
+        # PWD is the shell's working directory.
+        values.update(str(value) for name, value in source.items() if name != "PWD" and _is_sure_name(name))
+    return sorted(value for value in values if len(value) >= _VALUE_CHARS_MIN)
+
+
+def mask_values(text: str, values: Sequence[str]) -> str:
+    """Mask known secrets wherever they occur, also in their quoted and escaped forms."""
+    forms = {form for value in values for form in _written_forms(value)}
+    for form in sorted(forms, key=lambda form: (-len(form), form)):  # One secret may contain another.
+        text = text.replace(form, HIDDEN)
+    return text
+
+
+def _secrets_of_param(name: str, value: str) -> Iterator[str]:
+    """Yield what `mask_value` hides of a parameter, except plain words that are probably the names of fields."""
+    is_ordinary = _is_ambiguous_name(name) and _is_plain_words(value)
+    if _is_sure_name(name) or _looks_secret(value) or (_is_secret_name(name) and not is_ordinary):
+        yield value
+    parts = _hidden_parts(value, mask_text(value))
+    parts += [part for part in _hidden_parts(value, _mask_word(value)) if not _is_plain_words(part)]
+    yield from parts
+    yield from map(unquote, parts)  # A library decodes the password of a URL.
+
+
+def _is_ambiguous_name(name: str) -> bool:
+    """Return whether nothing but _AMBIGUOUS_WORDS could suggest that a name is that of a secret."""
+    words = [word.lower() for word in _WORD.findall(name)]
+    other_words = [word for word in words if word not in _AMBIGUOUS_WORDS]
+    has_other_hint = any(map(_is_secret_name, other_words))
+    return not has_other_hint and not _KEY_OF_ACCOUNT.search(name)
+
+
+def _is_plain_words(value: str) -> bool:
+    """Return whether a value consists of separate words and short numbers, as `address_line_1` does."""
+    offset = 0
+    while word := _PLAIN_WORDS.match(value, offset):
+        offset = word.end()
+    return offset == len(value)
+
+
+def _hidden_parts(value: str, shown: str) -> list[str]:
+    """Return the parts of a value that are masked in `shown`."""
+    if shown == value:
+        return []
+    first, *others = shown.split(HIDDEN)
+    parts = []
+    start = len(first)
+    for number, visible in enumerate(others, 1):
+        is_last = number == len(others)
+        end = len(value) - len(visible) if is_last else value.find(visible, start)
+        if end < start:
+            break
+        parts.append(value[start:end])
+        start = end + len(visible)
+    return parts
+
+
+def _written_forms(value: str) -> set[str]:
+    """Return a value as it is, and as it appears in a repr, in JSON and in a URL."""
+    data = value.encode(errors="backslashreplace")
+    return {
+        value,
+        repr(value)[1:-1],
+        repr(value + '"')[1:-2],  # Single quotes are escaped only in a string that also has double quotes.
+        repr(data)[2:-1],
+        repr(data + b'"')[2:-2],
+        json.dumps(value)[1:-1],
+        json.dumps(value, ensure_ascii=False)[1:-1],
+        quote(data),
+        quote(data, safe=""),
+        quote(data, safe=_URL_DELIMITERS),
+        quote_plus(data),
+    }
+
+
+def _mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
+    option = ""  # The option whose value comes next.
+    for argument in arguments:
+        if argument.startswith("--"):
+            option, equals, value = argument.partition("=")
+            yield f"{option}={_mask_option(option, value)}" if equals else option
+            option = "" if equals else option
+        else:
+            yield _mask_option(option, argument)
+            is_option = argument == "-u" or (argument.startswith("-") and _is_sure_name(argument))
+            option = argument if is_option else ""
+
+
+def _mask_option(option: str, value: str) -> str:
+    """Redact an option's value or a positional argument."""
+    name, equals, rest = value.partition("=")
+    if option in ("--param", "--set") and equals:
+        return f"{name}={mask_value(name, rest)}"
+    if _is_secret_name(option) or _SECRET_FORMS.search(value):
+        return HIDDEN
+    if option in ("-u", "--user") and ":" in value:
+        return f"{value.partition(':')[0]}:{HIDDEN}"
+    return _mask_word(value)
+
+
+def _is_secret_name(name: str) -> bool:
+    words = [word.lower() for word in _WORD.findall(name)]
+    if words and words[-1] in _HARMLESS_ENDS:
+        return False
+    return bool(_SECRET_PARTS.search(name)) or not _SECRET_WORDS.isdisjoint(words)
+
+
+def _is_sure_name(name: str) -> bool:
+    end = name[-40:]
+    if _SURE_NAME.search(end):
+        return True
+    return bool(_SURE_VARIABLE.search(end)) and not _HARMLESS_VARIABLE.search(end)
+
+
+def _looks_secret(value: str) -> bool:
+    """Return whether a value matches a known secret format or looks random."""
+    if _SECRET_FORMS.search(value) or _HEXADECIMAL.search(value):
+        return True
+    kinds = (str.islower, str.isupper, str.isdigit)
+    is_path = value.startswith(("/", "./", "../", "~"))
+    return not is_path and bool(_RANDOM.match(value)) and all(any(map(kind, value)) for kind in kinds)
+
+
+def _mask_word(word: str) -> str:
+    """Redact the secrets in one argument or parameter. In NAME=VALUE, the value reaches to the end."""
+    name, equals, _ = word.partition("=")
+    if equals and re.fullmatch(r"[\w.-]+", name) and _is_secret_name(name):
+        return f"{name}={HIDDEN}"
+    word = _mask_user_info(shown_url(word))
+    return _mask_named(word, _is_secret_name)
+
+
+def _mask_user_info(text: str) -> str:
+    """Redact the secrets before the @ of a URL that `shown_url` leaves."""
+    text = _URL_PASSWORD.sub(rf"\g<before>{HIDDEN}", text)
+    return _URL_TOKEN.sub(rf"\g<before>{HIDDEN}", text)
+
+
+def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
+    """Redact the values that follow secret names."""
+    text = _USER_OPTION.sub(rf"\g<before>{HIDDEN}", text)
+    parts = []
+    shown = 0  # The offset up to which `text` has been consumed.
+    for match in _NAME.finditer(text):
+        # An option without = may be a flag, such as -k or --sort-keys.
+        has_secret = _is_sure_name(match["option"]) if match["option"] else is_secret(match["name"])
+        if match.start() >= shown and has_secret and (end := _end_of_value(text, match)) > match.end():
+            parts += [text[shown : match.end()], HIDDEN]
+            shown = end
+    return "".join([*parts, text[shown:]])
+
+
+def _end_of_value(text: str, name: re.Match[str]) -> int:
+    """Return the offset at which the value after a match of _NAME ends."""
+    opening = name["quote"] or ""
+    operator = name["operator"] or ""
+    before = text[name.start() - 1 : name.start()]
+    if "\\" in opening:
+        pattern = _ESCAPED
+    elif opening:
+        pattern = _QUOTED[opening[-1]]
+    elif _HEADER.search(name[0][-40:]):
+        pattern = _QUOTED.get(before, _LINE)
+    elif operator.endswith(" = ") and _CALL.match(text, name.end()):  # A line of code in a traceback.
+        return name.end()
+    elif before in _QUOTED and before not in name[0] and operator == "=":  # As in '--password=a b'.
+        pattern = _QUOTED[before]
+    else:
+        pattern = _BARE
+    value = pattern.match(text, name.end())
+    assert value is not None  # The patterns also match the empty string.
+    return value.end()
+
+
+def _shorten(text: str, chars_max: int) -> str:
+    return text if len(text) <= chars_max else f"{text[: chars_max - 3]}..."

@@ -1,0 +1,425 @@
+"""The submitter's side of finished work: fingerprints for every run, and the search for reusable tasks with `resume`.
+
+    stores ─► the last lineage of this user and output ─► its slot count, cut points and splits ─► plan ─► match
+
+A run always records its fingerprints, so that nobody has to plan for a resume.
+"""
+
+import contextlib
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.registry import TABLE
+from jobrunner.errors import CorruptData, SpecError
+from jobrunner.formats.registry import describe_format
+from jobrunner.functions.decorators import takes_headers
+from jobrunner.functions.pickling import memo_classes
+from jobrunner.functions.total_order import TotalOrder
+from jobrunner.functions.user_function import combiner_of
+from jobrunner.graph.definition import JobDefinition
+from jobrunner.ids import JobId, StageName
+from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
+from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
+from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_of
+from jobrunner.resume.signing import checkpoint_key
+from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
+from jobrunner.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
+from jobrunner.shipping.bundle import StepCode, open_code
+from jobrunner.shipping.packing.snapshot import JobSnapshot
+from jobrunner.spec.plan_values import EarlierCode, InputFile
+from jobrunner.spec.settings import ResumeSection
+from jobrunner.storage.urls import (
+    canonical_url,
+    is_local,
+    local_path,
+    refuse_password,
+    refuse_ray_working_directory,
+    shown_url,
+)
+
+if TYPE_CHECKING:  # Only a resumed run needs the module.
+    from jobrunner.resume.matching import History, KeptTask, StageMatch
+
+logger = logging.getLogger(__name__)
+
+_PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
+_REASONS_MAX = 3
+_TEMPORARY_OUTPUT = "jobrunner-result-"
+# Output of old and new code fits together only if both place, combine and encode records alike. `ignore_code_changes`
+# therefore ignores the first two of these roles, compares the others without what they reach, and the rest in full.
+_REDUCING = ("combine function", "kind of reduce function")
+_FUNCTIONS = {"map function", "reduce function", *_REDUCING}
+
+# These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
+_PLAN_IGNORED = {
+    "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
+    "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume",
+}  # fmt: skip
+_STAGE_IGNORED = {
+    "name", "tasks", "locations", "first_split", "is_foldable", "step", "shuffle", "first_partition",
+    "first_part",
+}  # fmt: skip
+_INPUT_IGNORED = {
+    "format", "split_bytes", "split_files_max", "locality", "directory_checks", "bad_records", "bad_records_max",
+    "on_error",
+}  # fmt: skip
+
+
+class KeptWork(msgspec.Struct, frozen=True):
+    """The stores of the cluster that will run a job, and when a job last committed its output there (Unix ms)."""
+
+    stores: Sequence[Store] = ()
+    committed_ms: int = 0
+
+
+def scope_for(user: str, output: str, job_name: str) -> str:
+    """Return the scope of a run. A result that is only printed or collected has a new directory each time."""
+    if output.startswith(os.path.join(os.path.realpath(tempfile.gettempdir()), _TEMPORARY_OUTPUT)):
+        output = f"the result of {job_name} in {os.getcwd()!a}"
+    return scope_of(user, output)
+
+
+def check_checkpoint(url: str, output: str) -> str:
+    """Return the canonical URL of a checkpoint for a canonical output. Raises SpecError."""
+    refuse_password(url, "checkpoint")
+    checkpoint = canonical_url(url)
+    refuse_ray_working_directory("checkpoint", checkpoint)
+    if f"{checkpoint}/".startswith(f"{output}/") or f"{output}/".startswith(f"{checkpoint_store(checkpoint).url}/"):
+        raise SpecError(f"checkpoint: found {shown_url(url)}, allowed: a location outside the output")
+    return checkpoint
+
+
+def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = "") -> "History | None":
+    """Return the last lineage of a scope that has a finished task, or None.
+
+    An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
+    """
+    from jobrunner.resume.matching import History
+
+    shared = checkpoint_store(checkpoint, key) if checkpoint else None
+    holders: dict[str, list[Store]] = {}
+
+    def read(store: Store, action: Callable[[Store], None]) -> None:
+        try:
+            action(store)
+        except OSError as error:
+            if store is shared:
+                raise SpecError(f"checkpoint: cannot read {store}: {error.strerror or error}") from error
+            logger.warning("resume: skipping the finished work of %s: %s", store, error.strerror or error)
+
+    def list_lineages(store: Store) -> None:
+        for lineage in store.lineages(scope):
+            holders.setdefault(lineage, []).append(store)
+
+    for store in [*kept.stores, *filter(None, [shared])]:  # The checkpoint is preferred, because it outlives workers.
+        read(store, list_lineages)
+    for lineage in sorted((name for name in holders if started_ms(name) > kept.committed_ms), reverse=True):
+        history = History(lineage)
+        for store in holders[lineage]:
+            read(store, history.add)
+        if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
+            if key:
+                raise SpecError(
+                    f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
+                    "another user's code; set resume.key_file to the key of the first run, or run without --resume"
+                )
+            raise CorruptData(f"checkpoint: the records in {shared}/{lineage} are unreadable; run without --resume")
+        if history.damaged:
+            logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
+        if any(history.known_tasks()):
+            history.runs = {id: replace(run, inputs=_untouched(run)) for id, run in history.runs.items()}
+            return history
+    return None
+
+
+def _untouched(run: Run) -> list[InputFile]:
+    """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
+
+    Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.
+    The parts of a job's output are exempt, because deleting their links in a store changes their inodes.
+    """
+
+    @cache
+    def is_output(directory: str) -> bool:
+        parent = os.path.dirname(directory)
+        return os.path.exists(os.path.join(directory, SUCCESS)) or (parent != directory and is_output(parent))
+
+    def is_touched(file: InputFile) -> bool:
+        if file.is_external and file.mtime_ns > 0 and is_local(file.url):
+            with contextlib.suppress(OSError):
+                changed_ns = os.stat(path := local_path(file.url)).st_ctime_ns
+                is_later = changed_ns > max(file.mtime_ns, (time_of(run.run) + 1) * 1_000_000)
+                return is_later and not is_output(os.path.dirname(path))
+        return False
+
+    return [replace(file, mtime_ns=-1) if is_touched(file) else file for file in run.inputs]
+
+
+class Resumption:
+    """The finished work of one submission. Its methods are called in the order in which they are defined."""
+
+    def __init__(
+        self, scope: str, settings: ResumeSection, checkpoint: str, kept: KeptWork | None, *, ignores_code: bool
+    ) -> None:
+        """Look for earlier work unless `kept` is None. Raises the errors of `find_history`."""
+        self._settings, self._checkpoint, self._is_resuming = settings, checkpoint, kept is not None
+        self._key = checkpoint_key(checkpoint, scope, settings) if checkpoint else ""
+        self._history = None if kept is None else find_history(scope, kept, checkpoint, self._key)
+        self._run, self._ignores_code = new_id(), ignores_code
+        self._lineage = self._history.lineage if self._history else scope + self._run
+        self._slots = self._history.latest.slots if self._history else 0
+        self._code: JobCodeFingerprints | None = None
+
+    def planned_slots(self, slots: Callable[[], int]) -> Callable[[], int]:
+        """Return the slot count to plan for. It stays that of the first run, because tasks are sized by it."""
+
+        def planned() -> int:
+            self._slots = self._slots or slots()
+            return self._slots
+
+        return planned
+
+    def read_code(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
+        """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
+        if self._settings.bytes_max or self._checkpoint or self._history:
+            self._code = JobCodeFingerprints(job, snapshot, code)
+
+    def earlier_cuts(self, job: JobDefinition, reducers: int) -> list[bytes] | None:
+        """Return the cut points of the last run, if its first stage had the same code and number of reducers."""
+        if self._history is None or self._code is None or not isinstance(job.first.partition, TotalOrder):
+            return None
+        latest, code = self._history.latest, next(iter(self._code.stages.values()))
+        is_same = self._ignores_code or _limited(code.parts).items() <= latest.fingerprints[0].parts.items()
+        cuts = next((stage.shuffle.cuts for stage in latest.stages if stage.shuffle.cuts is not None), None)
+        return cuts if is_same and cuts is not None and len(cuts) == reducers - 1 else None
+
+    def complete(self, plan: JobPlan) -> JobPlan:
+        """Add the fingerprints and the reusable tasks to a plan, and report them. Raises SpecError."""
+        if self._code is not None:
+            resume = ResumePlan(self._lineage, self._run, self._settings.bytes_max, self._checkpoint, self._slots)
+            resume = replace(resume, checkpoint_key=self._key)
+            plan = self._code.added_to(replace(plan, resume=resume), self._history)
+        if self._history is not None and self._code is not None:
+            if not self._code.fingerprinter.may_be_seeded():
+                plan = replace(plan, seeds=self._history.latest.seeds)
+            if self._ignores_code and plan.resume is not None and -1 in plan.resume.class_order:
+                gone = plan.resume.classes[plan.resume.class_order.index(-1)]
+                raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {gone}")
+            plan = _with_earlier_splits(plan, self._history, ignores_code=self._ignores_code)
+            plan, matches = with_reusable(plan, self._history, ignores_code=self._ignores_code)
+            _refuse_second_append(plan, matches, self._history)
+            for line in _describe(plan, matches, self._history):
+                logger.warning("resume: %s", line)
+        elif self._is_resuming:
+            logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
+        if self._checkpoint:
+            self._begin_checkpoint(plan)
+        return plan
+
+    def _begin_checkpoint(self, plan: JobPlan) -> None:
+        store = checkpoint_store(self._checkpoint, self._key)
+        try:
+            store.create(self._lineage)
+            store.write(f"{self._lineage}/{self._run}.run{JOURNAL}", [encode_records(run_of(plan))])
+        except OSError as error:
+            reason = shown_url(error.strerror or str(error))
+            raise SpecError(f"checkpoint: cannot write to {shown_url(self._checkpoint)}: {reason}") from error
+        with contextlib.suppress(OSError):
+            for lineage in store.expired(user_of(self._lineage), self._settings.expiry_ms):
+                if lineage != self._lineage:
+                    store.delete(lineage)
+
+
+# --- fingerprints ----------------------------------------------------------------------------------------------------
+
+
+class JobCodeFingerprints:
+    """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
+
+    def __init__(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
+        self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
+        steps: list[StepCode] = snapshot.steps
+        functions = [one for step in steps for one in (step.map, *step.maps, step.reduce, step.combine, step.partition)]
+        formats, nodes = steps[0].formats, job.stages
+        named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
+        self.stages: dict[tuple[str, int], CodeFingerprint] = {}
+        self._frames: dict[tuple[str, int], CodeFingerprint] = {}
+        ends = iter([*[node.first_source for node in nodes if not node.parents][1:], len(job.sources)])
+        for node in nodes:
+            for source in (0,) if node.parents else range(node.first_source, next(ends)):
+                step = steps[node.step] if node.parents else steps[node.step].for_source(source)
+                roles = {"reduce function": step.reduce} if node.is_reduce else _map_roles(step)
+                roles["input format"] = None if node.parents else formats.get(source)
+                if node.output:  # Other stages leave their named outputs to a side stage.
+                    roles |= named | {f"format of output {node.output}": formats.get(node.output)}
+                self.stages[node.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
+                frame = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
+                if frame:
+                    self._frames[node.name, source] = self.fingerprinter.of(frame, functions)
+        written = {f"format of output {node.output}": formats.get(node.output) for node in nodes if node.output}
+        self._side_stage = self.fingerprinter.of(named | written, functions)
+        self._classes = self.fingerprinter.class_names()
+        self._dependencies: dict[str, str] = {}
+        if job.depends_on:
+            from jobrunner.resume.submitter.dependencies import dependency_versions
+
+            self._dependencies = dependency_versions(job)
+
+    def added_to(self, plan: JobPlan, history: "History | None") -> JobPlan:
+        """Return the plan with its fingerprints, and with the class numbers of the rows in `history`."""
+        assert plan.resume is not None
+        bundle, run = self.fingerprinter.bundle, plan.resume.run
+        shared = {
+            f"the job's {name}": digest(value) for name, value in asdict(plan).items() if name not in _PLAN_IGNORED
+        }
+        shared["a shipped file"] = digest(bundle.files)
+        shared["the requirements"] = digest(bundle.requirements)
+        shared |= self._dependencies
+        fingerprints: list[Fingerprint] = []
+        sides = {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
+        for (name, source), code in [*self.stages.items(), *sides.items()]:
+            stage = plan.stage(StageName(name))
+            settings = shared | _settings_parts(plan, stage, source)
+            parts = _limited(code.parts) | dict.fromkeys(code.doubts, run) | settings
+            fixed = code if stage.is_side else self._frames.get((name, source))
+            reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
+            frame = digest(settings, reducing, fixed and (fixed.parts, fixed.doubts and run))
+            parents = {edge.source for edge in stage.edges}
+            variables = {
+                *code.variables,
+                *(each for one in fingerprints if one.stage in parents for each in one.variables),
+            }
+            files = self.fingerprinter.named_files(code, plan.params)
+            fingerprints.append(
+                Fingerprint(name, source, parts, tuple(sorted(variables)), code.uses_position, frame, files)
+            )
+        # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
+        earlier = history.latest.classes if history else ()
+        classes = tuple(dict.fromkeys([*earlier, *self._classes]))
+        numbers = {name: number for number, name in enumerate(self._classes)}
+        resume = replace(
+            plan.resume,
+            fingerprints=tuple(fingerprints),
+            classes=classes,
+            class_order=tuple(numbers.get(name, -1) for name in classes),
+            memo_classes=history.latest.memo_classes if history else memo_classes(len(classes)),
+        )
+        return replace(plan, resume=resume)
+
+
+def _map_roles(step: StepCode) -> dict[str, Any]:
+    """Return what a map task uses of its step. That includes a built-in reducer, but no reduce function."""
+    return {
+        "map function": step.map,
+        "combine function": combiner_of(step),
+        "partition function": step.partition,
+        "kind of reduce function": (step.reduce is not None, takes_headers(step.reduce)),
+    }
+
+
+def _limited(parts: dict[str, str]) -> dict[str, str]:
+    if len(parts) <= _PARTS_MAX:
+        return parts
+    items = sorted(parts.items())
+    return dict(items[:_PARTS_MAX]) | {"the code": digest(items[_PARTS_MAX:])}
+
+
+def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:
+    shuffle = stage.shuffle
+    own = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
+    parts = {
+        "the place of the stage in the job": digest(own),
+        "the number of reducers": digest(shuffle.reducers),
+        "the partitioning": digest(shuffle.hash_version, shuffle.cuts, shuffle.sort_values),
+    }
+    if stage.kind is TaskKind.REDUCE or not stage.final:  # Kept bad records are an extra partition of the shuffle.
+        parts["the policy for bad records"] = digest(plan.input.keeps_bad_records)
+    if stage.reads_splits:
+        given = plan.sources[source]
+        parts["an option of the input format"] = digest(describe_format(given.format))
+        parts |= {f"input.{name}": digest(value) for name, value in asdict(given).items() if name not in _INPUT_IGNORED}
+    for name, output in (plan.outputs or {MAIN_OUTPUT: plan.output}).items():
+        if stage.has_results and name in (stage.output, *plan.named_outputs):
+            format = describe_format(output.format)
+            parts[f"an option of output {name}"] = digest(
+                format, output.extension, output.is_printed, bool(plan.outputs)
+            )
+    return parts
+
+
+# --- reusable tasks --------------------------------------------------------------------------------------------------
+
+
+def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: bool) -> JobPlan:
+    from jobrunner.planner.build import with_splits
+    from jobrunner.resume.matching import keep_splits, with_layout
+
+    if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
+        return plan  # Such a stage pairs the tasks of its parents by number.
+    earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
+    files = [with_layout(file, earlier[at]) if at in earlier else file for at, file in enumerate(plan.inputs)]
+    return with_splits(plan, files, splits)
+
+
+def with_reusable(
+    plan: JobPlan, history: "History", *, ignores_code: bool = False
+) -> "tuple[JobPlan, dict[str, StageMatch]]":
+    """Return the plan with the location of each reusable task's record, and the outcome for each stage."""
+    from jobrunner.resume.matching import match
+
+    assert plan.resume is not None
+    matches = match(run_of(plan), history, ignores_code=ignores_code)
+    journals: dict[tuple[str, str], int] = {}
+
+    def locate(task: "KeptTask | None") -> tuple[int, int, int] | None:
+        if task is None:
+            return None
+        return (journals.setdefault((task.store, task.journal), len(journals)), task.offset, task.length)
+
+    reusable: dict[str, list[tuple[int, int, int] | None]] = {
+        stage.name: [locate(matches[stage.name].reusable.get(partition)) for partition in range(stage.tasks)]
+        for stage in plan.stages
+        if matches[stage.name].reusable
+    }
+    used = {task.record.environment for one in matches.values() for task in one.reusable.values()}
+    environments = {id: history.environments[id] for id in used}
+    opened = {name: sorted(one.opened) for name, one in matches.items() if one.reusable and one.opened}
+    resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
+    earlier_code = tuple(
+        EarlierCode(name, job, tuple(tasks)) for name, one in matches.items() for job, tasks in one.earlier_code.items()
+    )
+    return replace(plan, resume=resume, output=replace(plan.output, earlier_code=earlier_code)), matches
+
+
+def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
+    """Raise SpecError if the reused work is in the output table already: a run may be killed after its commit."""
+    runs = {task.record.run for one in matches.values() for task in one.reusable.values()}
+    if runs and plan.output.commit == TABLE:
+        from jobrunner.commit.table.committer import TableCommitter
+
+        TableCommitter(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
+
+
+def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> Iterator[str]:
+    if any(one.reusable for one in matches.values()):
+        yield f"continuing job {history.latest.job}"
+    else:
+        yield f"nothing to reuse from job {history.latest.job}; running all tasks"
+    for stage in plan.stages:
+        one = matches[stage.name]
+        common = one.reasons.most_common(_REASONS_MAX)
+        reasons = [f"{count} must run because {reason}" for reason, count in common]
+        reasons[:0] = [
+            f"{len(tasks)} of them ran with the code of job {job}" for job, tasks in one.earlier_code.items()
+        ]
+        if others := one.reasons.total() - sum(count for _, count in common):
+            reasons.append(f"{others} for other reasons")
+        yield "; ".join([f"{stage.name}: {len(one.reusable)} of {stage.tasks} tasks can be reused", *reasons])

@@ -1,0 +1,8 @@
+"""Bundling of a job's code, in the submitter.
+
+pickling         builds the bundle
+local_modules    finds the modules that ship as source
+snapshot         captures the values that the functions can reach
+side_files       reads files, archives and requirements
+hash_calls       finds out whether the functions use `hash()`
+"""

@@ -1,0 +1,33 @@
+"""The search for calls of `hash()` in the code that a job's functions can reach."""
+
+from typing import Any
+
+from jobrunner.graph.definition import JobDefinition
+from jobrunner.shipping.loading.fingerprint import global_names
+from jobrunner.shipping.packing.pickling import step_codes
+from jobrunner.shipping.packing.snapshot import JobSnapshot
+
+_ITEMS_MAX = 1_000  # A larger collection holds data, which would take long to search.
+
+
+def calls_hash(job: JobDefinition) -> bool:
+    """Return whether the job's own code uses `hash`, other than to define the hash of an object."""
+    search = _Search(job)
+    return search.has_reference or any(
+        "hash" in global_names(code) for code in search.codes if code.co_name != "__hash__"
+    )
+
+
+class _Search(JobSnapshot):
+    def __init__(self, job: JobDefinition) -> None:
+        self.has_reference = False  # The function itself is a value, such as the key of a dataset.
+        super().__init__(step_codes(job), job._module)
+
+    def visit(self, value: Any) -> None:
+        self.has_reference |= value is hash
+        super().visit(value)
+
+    def _of(self, value: Any) -> Any:
+        if isinstance(value, list | tuple | dict | set | frozenset) and len(value) > _ITEMS_MAX:
+            return None
+        return super()._of(value)

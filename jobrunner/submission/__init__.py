@@ -1,0 +1,11 @@
+"""The steps from a job and its options to a plan that the masters accept.
+
+prepare                       validate, list the input, plan, upload, submit
+input_check, input_sampler    check the input files; sample them for TotalOrder()
+map_tasks                     the number of map tasks of each input
+pipes, trial                  input that can be read only once; the option `limit`
+leftovers                     clean up after killed runs
+exclusive                     one thread at a time plans a job or runs it inline
+
+An invalid job is rejected as early as possible.
+"""

@@ -1,0 +1,173 @@
+"""Input sampling to choose the cut points (partition boundaries) for TotalOrder().
+
+Before the job runs, its map function is applied to records from evenly spaced input positions. The positions are
+deterministic, so resubmitting a job yields the same cut points. They are stored in the plan.
+"""
+
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.bad_records import BadRecords
+from jobrunner.formats.inputs import RecordReader, open_file_range
+from jobrunner.functions.context import Task, running
+from jobrunner.functions.keys import encode_key
+from jobrunner.functions.slot_state import new_slot
+from jobrunner.functions.total_order import cut_points
+from jobrunner.functions.user_function import function_name, prepare_map
+from jobrunner.ids import AttemptId, JobId, StageName
+from jobrunner.runtime.inputs import MapInput, split_info
+from jobrunner.runtime.map_task import MapRunner
+from jobrunner.runtime.user_code import original_error, summary
+from jobrunner.shipping.bundle import StepCode
+from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
+from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
+from jobrunner.spec.params import Params
+from jobrunner.spec.plan_values import FileRange, InputPlan
+from jobrunner.storage.listing import Listing
+
+SAMPLES = 128
+SAMPLE_BYTES = 16_384
+SAMPLE_ROWS_MAX = 2_000  # Records per sample. For Parquet, a sample is a row group.
+_KEYS_MAX = 200_000
+
+
+def sample_cuts(
+    step: StepCode,
+    plan: InputPlan,
+    listing: Listing,
+    *,
+    reducers: int,
+    job: JobId,
+    params: Params,
+    whole_files: bool,
+) -> list[bytes]:
+    """Return the encoded first key of each partition but the first. Runs the map function in this process.
+
+    `whole_files` means that some files are unsplittable.
+    Raises SpecError if the map function raises or the input cannot be read.
+    """
+    whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
+    ranges = plan_samples([abs(file.bytes) for file in listing.files], whole_files=whole_files)  # UNSIZED is -1.
+    open_sample = partial(_SampledInput, plan, listing, ranges)
+    return cuts_of_sample(step, plan, open_sample, reducers=reducers, job=job, params=params)
+
+
+def cuts_of_sample(
+    step: StepCode,
+    plan: InputPlan,
+    open_sample: Callable[[Task, BadRecords], MapInput],
+    *,
+    reducers: int,
+    job: JobId,
+    params: Params,
+) -> list[bytes]:
+    """Map a sample in one task, and return the cut points of its keys. Raises SpecError."""
+    try:
+        with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
+            task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
+            task.write_named = lambda name, row: None  # The tasks write these rows.
+            with running(task), new_slot():
+                bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
+                mapped = MapRunner(open_sample(task, bad), prepare_map(step), task)
+                keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
+    except Exception as caught:
+        error = original_error(caught)
+        if isinstance(error, JobrunnerError):
+            raise SpecError(f"partition: no sample of the input for TotalOrder(): {error}") from error
+        name = function_name(step.map)
+        raise SpecError(f"partition: map {name} failed on a sample for TotalOrder(): {summary(error)}") from error
+    return cut_points(keys, reducers)
+
+
+def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[FileRange]:
+    """Return the byte ranges to sample: whole files if they are small or unsplittable, else evenly spaced ranges."""
+    total = sum(sizes)
+    if whole_files or total <= SAMPLES * SAMPLE_BYTES:
+        files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
+        return files[:: -(-len(files) // SAMPLES) or 1]
+    ranges, file, before = [], 0, 0
+    for number in range(SAMPLES):
+        at = total * number // SAMPLES
+        while at >= before + sizes[file]:
+            before += sizes[file]
+            file += 1
+        start = at - before
+        ranges.append(FileRange(file, start, min(SAMPLE_BYTES, sizes[file] - start)))
+    return ranges
+
+
+class _SampledInput:
+    """The first records of each sampled range, as the input of a map attempt."""
+
+    bytes = 0
+
+    def __init__(self, plan: InputPlan, listing: Listing, ranges: list[FileRange], task: Task, bad: BadRecords) -> None:
+        self._plan, self._listing, self._ranges, self._task, self.bad = plan, listing, ranges, task, bad
+        if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
+            task.split = split_info(listing.files, ranges[0])
+
+    def records(self) -> Iterator[RecordReader]:
+        return self._open(batches=False)
+
+    def batches(self) -> Iterator[RecordReader]:
+        return self._open(batches=True)
+
+    def _open(self, *, batches: bool) -> Iterator[RecordReader]:
+        for file_range in self._ranges:
+            self._task.split = split_info(self._listing.files, file_range)
+            yield _FirstRecords(
+                open_file_range(self._plan, self._listing.files, file_range, {}, self.bad.unread, batches=batches)
+            )
+
+    def counters(self, records: int) -> dict[str, int]:
+        return {}
+
+
+class _FirstRecords(RecordReader):
+    """The first records of a source."""
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+
+    def position(self, record: int) -> Any:
+        return self._source.position(record)
+
+    def positions(self, count: int) -> Any:
+        return self._source.positions(count)
+
+    def __iter__(self) -> Iterator[Any]:
+        return _first(self._source)
+
+    def batches(self) -> Iterator[Any]:
+        return _first(self._source.batches())
+
+    def blocks(self) -> Iterator[bytes]:
+        yield from self._source.blocks()
+
+
+def _first(parts: Iterable[Any]) -> Iterator[Any]:
+    left = SAMPLE_ROWS_MAX
+    for part in parts:
+        yield part[:left]
+        left -= len(part)
+        if left <= 0:
+            break
+
+
+def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
+    """Yield the encoded key of each pair that a map function emits.
+
+    Raises UnsupportedKey, BadPair, or any error from the function.
+    """
+    with source.locate_errors():
+        if source.function.batch:
+            for table in source.tables():
+                for keys, _ in table_chunks(table, bytes_max=1 << 24, keys_only="value" not in table.schema.names):
+                    yield from column_keys(keys).encoded.to_pylist()
+            return
+        for pairs in chunks(source.results()):
+            yield from map(encode_key, counted_keys(pairs) if source.function.counted else unzip(pairs)[0])

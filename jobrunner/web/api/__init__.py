@@ -1,0 +1,7 @@
+"""The REST API.
+
+app           dispatch and response cache       routes     route table, parameter parsing
+rest          handlers                          openapi    OpenAPI document
+submission    job submission through a worker   events     Server-Sent Events
+source        the handlers' data source         trace      Perfetto export
+"""

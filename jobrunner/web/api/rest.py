@@ -1,0 +1,500 @@
+"""The REST handlers, which translate parameters into master requests and the responses into JSON views."""
+
+import asyncio
+import sys
+from typing import Annotated, Literal, TypeVar
+
+import msgspec
+
+from jobrunner.errors import Denied, JobEnded, Refused, SpecError, UnknownTask
+from jobrunner.ids import AttemptId, JobId, StageName, TaskId, Token, parse_job_id, parse_path
+from jobrunner.protocol.client import (
+    AttemptInfo,
+    AttemptList,
+    ClusterEventLog,
+    ClusterInfo,
+    GetAttempts,
+    GetCluster,
+    GetClusterEvents,
+    GetColumns,
+    GetHistory,
+    GetJob,
+    JobHistory,
+    JobList,
+    JobState,
+    JobStatus,
+    KillJob,
+    ListJobs,
+    PrioritizeJob,
+    TaskColumns,
+    TransferLeadership,
+    Transferred,
+)
+from jobrunner.protocol.cluster import (
+    ClusterEventsView,
+    ClusterView,
+    Draining,
+    DrainingView,
+    DrainWorker,
+    LeaderView,
+    LocksView,
+    cluster_events_view,
+    cluster_view,
+    locks_view,
+)
+from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
+from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.values import Message, Priority
+from jobrunner.protocol.views import (
+    AttemptsView,
+    AttemptView,
+    ColumnsView,
+    HistoryView,
+    JobsView,
+    JobView,
+    PartsView,
+    attempt_view,
+    columns_view,
+    history_view,
+    job_view,
+    part_views,
+)
+from jobrunner.protocol.worker import GetWinners, Winners
+from jobrunner.rpc.tls import certificates_of
+from jobrunner.web.access.authorization import Caller, WebRole
+from jobrunner.web.api.events import STREAMS
+from jobrunner.web.api.openapi import document
+from jobrunner.web.api.routes import NoParameters, Parameters, Route, StreamResult, Table, TextResponse
+from jobrunner.web.api.source import Source
+from jobrunner.web.api.submission import JobText, SubmitBody, submit_at_worker
+from jobrunner.web.api.trace import trace_file
+
+# --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
+
+
+class TargetGroup(msgspec.Struct, frozen=True):
+    """Scrape targets that share labels. Prometheus adds the labels to all of their metrics."""
+
+    targets: list[str]
+    labels: dict[str, str]
+
+
+async def get_targets(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+    """List masters and workers as Prometheus scrape targets.
+
+    Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
+    been replaced.
+    """
+    info = await source.call(GetCluster(stale=True))
+    assert isinstance(info, ClusterInfo)
+    common = {"cluster": info.cluster_id[:8]}
+    if certificates_of(source.settings.cluster):
+        common["__scheme__"] = "https"
+    groups = [TargetGroup([one.address], {**common, "master": str(one.id)}) for one in info.masters]
+    groups += [
+        TargetGroup([one.address], {**common, "worker": str(one.id)}) for one in info.workers if one.state != "lost"
+    ]
+    return TextResponse(msgspec.json.encode(groups))
+
+
+# --- shared definitions ----------------------------------------------------------------------------------------------
+
+_STEP = 25  # Rows built per step before yielding to the master's other work.
+ResponseT = TypeVar("ResponseT", bound=Message)
+Limit = Annotated[int, msgspec.Meta(ge=1, le=1000, description="Maximum number of results. Use `next` to fetch more.")]
+Fresh = Annotated[
+    bool,
+    msgspec.Meta(description="Read from the leader. By default any master responds, possibly with stale data."),
+]
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
+Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visible to other users.")]
+
+
+async def call_masters(source: Source, message: Message, kind: type[ResponseT]) -> ResponseT:
+    found = await source.call(message)
+    assert isinstance(found, kind), f"{type(message).__name__} got a response of type {type(found).__name__}"
+    return found
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+
+class JobsQuery(Parameters, frozen=True):
+    state: tuple[JobState, ...] = ()
+    name: Annotated[str, msgspec.Meta(description="Glob pattern, such as etl-*.")] = ""
+    user: str = ""
+    limit: Limit = 100
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
+    fresh: Fresh = False
+
+
+class JobPath(Parameters, frozen=True):
+    job: JobText
+    fresh: Fresh = False
+
+    @property
+    def id(self) -> JobId:
+        return parse_job_id(self.job)
+
+
+async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobsView:
+    """List jobs, newest first."""
+    after = _job_id(params.after) if params.after else None
+    found: list[JobView] = []
+    more = True
+    while more and len(found) < params.limit:
+        limit = min(_STEP, params.limit - len(found))
+        query = ListJobs(not params.fresh, after, params.user, params.name, params.state, limit=limit)
+        page = await call_masters(source, query, JobList)
+        found += map(job_view, page.jobs)
+        after, more = page.last, page.more
+        await asyncio.sleep(0)
+    return JobsView(found, after if more else None)
+
+
+def _job_id(text: str) -> JobId:
+    try:
+        return parse_job_id(text)
+    except ValueError as error:
+        raise SpecError(f"after: {error}") from None
+
+
+async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobView:
+    """Submit a job.
+
+    A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
+    Submitting on behalf of another user requires the cluster token.
+    """
+    if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
+        raise Denied(f"user: found {params.user}, allowed: {caller.user}")
+    id = await submit_at_worker(source, msgspec.structs.replace(params, user=params.user or caller.user))
+    return job_view(await call_masters(source, GetJob(id), JobStatus))
+
+
+async def get_job(source: Source, params: JobPath, caller: Caller) -> JobView:
+    """Get a job."""
+    return job_view(await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus))
+
+
+def check_owner(caller: Caller, owner: str) -> None:
+    """Raise Denied unless the caller may modify a job belonging to `owner`."""
+    if caller.role < WebRole.OPERATE and caller.user != owner:
+        raise Denied(
+            f"this job belongs to {owner or 'nobody'}: found user {caller.user}, needed: its user or an operator"
+        )
+
+
+class KillBody(Parameters, frozen=True):
+    job: JobText
+    reason: Reason = ""
+
+
+async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobView:
+    """Kill a job and delete its partial output.
+
+    A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
+    """
+    id = parse_job_id(params.job)
+    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    reason = f"killed by {caller.user or 'an operator'}" + (f": {params.reason}" if params.reason else "")
+    status = await call_masters(source, KillJob(id, reason), JobStatus)
+    if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
+        raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
+    return job_view(status)
+
+
+class PriorityBody(Parameters, frozen=True):
+    job: JobText
+    priority: Priority
+
+
+async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> JobView:
+    """Change the priority of a queued or running job.
+
+    Callers with the submit role can change only their own jobs.
+    """
+    id = parse_job_id(params.job)
+    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    return job_view(await call_masters(source, PrioritizeJob(id, params.priority), JobStatus))
+
+
+# --- job details -----------------------------------------------------------------------------------------------------
+
+
+class HistoryQuery(JobPath, frozen=True):
+    task: Annotated[str, msgspec.Meta(description="Only job-level events and those of this task, such as map/17.")] = ""
+    limit: Limit = 1000
+    after: Number = 0
+
+
+async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> HistoryView:
+    """Get the event history of a job or one of its tasks."""
+    task = _task(params.id, params.task)
+    query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
+    return history_view(str(task or params.id), await call_masters(source, query, JobHistory))
+
+
+def _task(job: JobId, text: str) -> TaskId | None:
+    if not text:
+        return None
+    try:
+        found = parse_path(f"{job}/{text}")
+    except ValueError:
+        found = None
+    if not isinstance(found, TaskId):
+        raise SpecError(f"task: found {text}, allowed: STAGE/NUMBER, such as map/17")
+    return found
+
+
+class AttemptsQuery(JobPath, frozen=True):
+    task: Annotated[str, msgspec.Meta(description="Only attempts of this task, such as map/17.")] = ""
+    failed: Annotated[bool, msgspec.Meta(description="Only attempts that ended without a result.")] = False
+    limit: Limit = 1000
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
+
+
+async def list_attempts(source: Source, params: AttemptsQuery, caller: Caller) -> AttemptsView:
+    """List attempts that are running, were accepted, or ended without a result."""
+    task = _task(params.id, params.task)
+    found: list[AttemptView] = []
+    after, dropped = params.after, 0
+    while len(found) < params.limit:
+        limit = min(_STEP, params.limit - len(found))
+        query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
+        page = await call_masters(source, query, AttemptList)
+        found += map(attempt_view, page.attempts)
+        after, dropped = page.next, page.dropped
+        if not after:
+            break
+        await asyncio.sleep(0)
+    return AttemptsView(found, dropped, after or None)
+
+
+class PartsQuery(JobPath, frozen=True):
+    after: Number = 0
+
+
+async def list_parts(source: Source, params: PartsQuery, caller: Caller) -> PartsView:
+    """List a job's output files."""
+    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+    if status.state is not JobState.COMMITTED:
+        return PartsView([], None)
+    page = await call_masters(source, GetWinners(params.id, params.after, stale=not params.fresh), Winners)
+    return PartsView(part_views(page.winners), params.after + len(page.winners) if page.more else None)
+
+
+class ColumnsQuery(JobPath, frozen=True, kw_only=True):
+    stage: str
+    from_: Number = msgspec.field(default=0, name="from")
+
+
+async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> ColumnsView:
+    """Get the timing, worker and bytes read and written for each task of a stage."""
+    query = GetColumns(params.id, StageName(params.stage), params.from_, stale=not params.fresh)
+    return columns_view(await call_masters(source, query, TaskColumns))
+
+
+async def get_trace(source: Source, params: JobPath, caller: Caller) -> TextResponse:
+    """Download a job's timeline for https://ui.perfetto.dev."""
+    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+    name = f'attachment; filename="{status.id}.trace.json"'
+    return TextResponse(await trace_file(source, status), {"Content-Disposition": name})
+
+
+class LogQuery(JobPath, frozen=True, kw_only=True):
+    stage: str
+    partition: Number
+    attempt: Number
+    stream: Literal["stdout", "stderr", "traceback"] = "stderr"
+    offset: Annotated[int, msgspec.Meta(description="Byte offset. If negative, it counts from the end.")] = 0
+
+
+async def get_log(source: Source, params: LogQuery, caller: Caller) -> TextResponse:
+    """Get a chunk of an attempt's log.
+
+    The response is empty at the end of the log. The `jobrunner-log-from` header gives the source: worker, store or tail
+    (the final lines of a failed attempt, kept by the masters). `jobrunner-log-offset` is the chunk's offset and
+    `jobrunner-log-size` the size of the whole log, both in bytes.
+    """
+    id = AttemptId(params.id, StageName(params.stage), params.partition, params.attempt)
+    info = await _attempt(source, id, fresh=params.fresh)
+    chunk = await source.log(info, params.stream, params.offset)
+    headers = {"from": chunk.origin, "offset": str(chunk.offset), "size": str(chunk.total)}
+    return TextResponse(chunk.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
+
+
+async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo:
+    """Return an attempt. Raises UnknownJob."""
+    after = ""
+    while True:
+        page = await call_masters(source, GetAttempts(id.job, id.task, after=after, stale=not fresh), AttemptList)
+        for info in page.attempts:
+            if info.attempt == id:
+                return info
+        after = page.next
+        if not after:
+            raise UnknownTask(f"attempt {id} is unknown: it has not started or is no longer retained")
+
+
+# --- clusters --------------------------------------------------------------------------------------------------------
+
+
+class ClusterQuery(Parameters, frozen=True):
+    fresh: Fresh = False
+
+
+async def get_cluster(source: Source, params: ClusterQuery, caller: Caller) -> ClusterView:
+    """Get the masters, the workers and job counts by state."""
+    return cluster_view(await call_masters(source, GetCluster(stale=not params.fresh), ClusterInfo))
+
+
+class ClusterEventsQuery(ClusterQuery, frozen=True):
+    after: Number = 0
+
+
+async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
+    """Get the cluster event log."""
+    return cluster_events_view(
+        await call_masters(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterEventLog)
+    )
+
+
+class WorkerBody(Parameters, frozen=True):
+    worker: Number
+    reason: Reason = ""
+
+
+async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
+    """Stop assigning new attempts to a worker.
+
+    Repeat the request until the response reports that the worker is drained.
+    """
+    return _draining(await call_masters(source, DrainWorker(params.worker, reason=params.reason), Draining))
+
+
+async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
+    """Resume assigning attempts to a worker."""
+    return _draining(await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining))
+
+
+def _draining(left: Draining) -> DrainingView:
+    return DrainingView(left.draining, left.drained, left.running, left.needed)
+
+
+class MasterBody(Parameters, frozen=True):
+    master: Number
+    reason: Reason = ""
+
+
+async def transfer_leadership(source: Source, params: MasterBody, caller: Caller) -> LeaderView:
+    """Transfer leadership to a master.
+
+    Responds once that master is the leader.
+    """
+    return LeaderView((await call_masters(source, TransferLeadership(params.master), Transferred)).leader)
+
+
+# --- locks -----------------------------------------------------------------------------------------------------------
+
+
+class LocksQuery(Parameters, frozen=True):
+    prefix: str = ""
+    limit: Limit = 1000
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
+
+
+async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LocksView:
+    """List locks with their holders and waiters."""
+    page = await call_masters(source, ListLocks(params.prefix, params.after), LockList)
+    if len(page.locks) > params.limit:
+        page = msgspec.structs.replace(page, locks=page.locks[: params.limit], more=True)
+    return locks_view(page)
+
+
+class ReleaseBody(Parameters, frozen=True):
+    name: str
+    reason: Annotated[str, msgspec.Meta(min_length=1, max_length=500, description="Reason, visible to other users.")]
+    token: Annotated[
+        int, msgspec.Meta(ge=0, description="Release only the holder with this fencing token, or 0 for all.")
+    ] = 0
+
+
+async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> LocksView:
+    """Forcibly release a lock.
+
+    The holders find out shortly afterwards. The response shows the lock as it was before the release.
+    """
+    page = await call_masters(source, ListLocks(params.name), LockList)
+    found = [info for info in page.locks if info.name == params.name]
+    if found and found[0].job:
+        raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
+    holders = [one.token for info in found for one in info.holders if params.token in (0, one.token)]
+    if not holders:
+        raise Refused(f"lock {params.name} is not held" + (f" with token {params.token}" if params.token else ""))
+    for token in holders:
+        await call_masters(source, ForceRelease(params.name, Token(token), params.reason), Ack)
+    return locks_view(msgspec.structs.replace(page, locks=found, more=False))
+
+
+# --- events and OpenAPI ----------------------------------------------------------------------------------------------
+
+
+class EventsQuery(Parameters, frozen=True):
+    job: Annotated[JobText | None, msgspec.Meta(description="Only events of this job.")] = None
+
+
+async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> StreamResult:
+    """Stream changes as Server-Sent Events.
+
+    - `reset`: reload everything. Sent first, unless the stream resumes from `Last-Event-ID`, which works on any master.
+    - `jobs`: {"jobs": [...]} with the id, version, state and stages of each changed job. A stage is an array of name,
+      tasks, done, running and failed.
+    - `cluster`: a worker joined or left, or the leader changed.
+
+    If `job` is given, these replace `jobs` and `cluster`:
+
+    - `job`: the job changed.
+    - `history`: {"events": [...]} with the job's new history events. The first contains the whole retained history.
+    """
+    job = None if params.job is None else parse_job_id(params.job)
+    return StreamResult(lambda request: STREAMS.serve(request, source, job))
+
+
+async def get_openapi(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+    """Get this OpenAPI document."""
+    return TextResponse(await asyncio.to_thread(document, TABLE))
+
+
+_TEXT = "text/plain"
+_SUBMIT, _OPERATE = WebRole.SUBMIT, WebRole.OPERATE
+
+TABLE = Table(
+    (
+        Route("GET", "/jobs", JobsQuery, JobsView, list_jobs),
+        Route("POST", "/jobs", SubmitBody, JobView, submit_job, _SUBMIT, created=True, waits=True),
+        Route("GET", "/jobs/{job}", JobPath, JobView, get_job),
+        Route("GET", "/jobs/{job}/history", HistoryQuery, HistoryView, get_history),
+        Route("GET", "/jobs/{job}/attempts", AttemptsQuery, AttemptsView, list_attempts),
+        Route("GET", "/jobs/{job}/attempts/{stage}/{partition}/{attempt}/log", LogQuery, _TEXT, get_log, waits=True),
+        Route("GET", "/jobs/{job}/stages/{stage}/columns", ColumnsQuery, ColumnsView, get_columns),
+        Route("GET", "/jobs/{job}/parts", PartsQuery, PartsView, list_parts),
+        Route("GET", "/jobs/{job}/trace", JobPath, "application/json", get_trace),
+        Route("POST", "/jobs/{job}/kill", KillBody, JobView, kill_job, _SUBMIT, waits=True),
+        Route("POST", "/jobs/{job}/priority", PriorityBody, JobView, set_priority, _SUBMIT, waits=True),
+        Route("GET", "/cluster", ClusterQuery, ClusterView, get_cluster, waits=True),
+        Route("GET", "/cluster/history", ClusterEventsQuery, ClusterEventsView, get_cluster_history),
+        Route("POST", "/workers/{worker}/drain", WorkerBody, DrainingView, drain_worker, _OPERATE, waits=True),
+        Route("POST", "/workers/{worker}/resume", WorkerBody, DrainingView, resume_worker, _OPERATE, waits=True),
+        Route("POST", "/masters/{master}/lead", MasterBody, LeaderView, transfer_leadership, _OPERATE, waits=True),
+        Route("GET", "/locks", LocksQuery, LocksView, list_locks, waits=True),
+        Route("POST", "/locks/release", ReleaseBody, LocksView, release_lock, _OPERATE, waits=True),
+        Route("GET", "/targets", NoParameters, "application/json", get_targets),
+        Route("GET", "/events", EventsQuery, "text/event-stream", follow_events),
+        Route("GET", "/openapi.json", NoParameters, "application/json", get_openapi),
+    )
+)
+
+
+if __name__ == "__main__":
+    with open(sys.argv[1], "wb") as file:
+        file.write(msgspec.json.format(document(TABLE), indent=1) + b"\n")

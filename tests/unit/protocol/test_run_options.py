@@ -1,0 +1,165 @@
+"""Every front end derives its run options from the same declarations."""
+
+import inspect
+from typing import Annotated, Any
+
+import msgspec
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from jobrunner import Client, Job
+from jobrunner.cli.app import make_app
+from jobrunner.cli.options import JobArguments, takes_job
+from jobrunner.errors import SpecError
+from jobrunner.protocol.client import SubmitJob
+from jobrunner.protocol.run_options import (
+    Option,
+    RunOptions,
+    SubmitOptions,
+    declared,
+    flag_of,
+    integer,
+    resolve_options,
+    takes_options,
+    typed,
+)
+from jobrunner.protocol.values import Priority
+from jobrunner.submission.prepare import make_request, validate
+from jobrunner.web.api.routes import from_body
+from jobrunner.web.api.submission import SubmitBody, submit_arguments
+from tests.support.cli_fakes import FakeMasters, invoke, masters  # noqa: F401 - a fixture
+
+JOB = Job(map=str.split)
+UUID = "00000000-0000-0000-0000-00000000004d"
+EXAMPLE = {
+    "input": ["-a", "b c"],
+    "output": "--out",
+    "mappers": 5,
+    "reducers": 0,
+    "params": {"pattern": "a=b", "empty": ""},
+    "if_exists": "replace",
+    "job_id": UUID,
+    "resume": True,
+    "ignore_code_changes": True,
+    "checkpoint": "s3://bucket/kept",
+    "name": "nightly",
+    "queue": "etl",
+    "priority": "low",
+    "slots_max": 3,
+    "user": "ann",
+}
+
+
+def keywords(function: Any) -> dict[str, object]:
+    parameters = inspect.signature(function).parameters.values()
+    return {one.name: one.default for one in parameters if one.kind is one.KEYWORD_ONLY}
+
+
+def flags(command: str) -> set[str]:
+    parameters = typer.main.get_command(make_app(command)).commands[command].params  # type: ignore[attr-defined]
+    return {flag for parameter in parameters for flag in parameter.opts}
+
+
+def parse_command_line(group: type, arguments: list[str]) -> dict[str, Any]:
+    app, seen = typer.Typer(), []
+
+    @app.command()
+    @takes_job(group)
+    def command(arguments: JobArguments) -> None:
+        seen.append(arguments.options)
+
+    result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return seen[0]
+
+
+def rest_body(**fields: object) -> SubmitBody:
+    body = from_body(SubmitBody, {}, msgspec.json.encode({"id": UUID, "target": "jobs:job", **fields}))
+    assert isinstance(body, SubmitBody)
+    return body
+
+
+def test_front_ends_have_same_options_and_defaults() -> None:
+    submit, run = keywords(Client.submit), keywords(Job.run)
+    assert submit.keys() >= EXAMPLE.keys() and run.items() > submit.items()
+    for command, names, group in (("submit", submit, SubmitOptions), ("run", run, RunOptions)):
+        python_only = {name for name in names if declared(group)[name].kind.json_type is None}
+        assert {flag_of(name, declared(group)[name]) for name in names.keys() - python_only} <= flags(command)
+    rest = msgspec.structs.asdict(rest_body(output="out"))
+    shared = {name: default for name, default in submit.items() if declared(SubmitOptions)[name].kind.json_type}
+    del shared["job_id"]
+    assert rest == shared | {"id": UUID, "target": "jobs:job", "output": "out"}
+
+
+def test_rest_options_round_trip_through_command_line() -> None:
+    """A worker passes a REST request to `jobrunner submit`."""
+    body = rest_body(**{name: value for name, value in EXAMPLE.items() if name != "job_id"})
+    assert parse_command_line(SubmitOptions, submit_arguments(body)) == EXAMPLE
+
+
+@pytest.mark.parametrize("params", [{"a=b": "c"}, {"a": "\0"}])
+def test_rest_rejects_params_that_command_line_would_change(params: dict[str, str]) -> None:
+    with pytest.raises(SpecError, match=r"^params: found"):
+        submit_arguments(rest_body(output="out", params=params))
+
+
+def test_one_declaration_adds_option_to_python_and_command_line() -> None:
+    class More(SubmitOptions, total=False):
+        tries: Annotated[int, Option(integer(1), "How often to try.", 2)]
+        dry_run: Annotated[bool, Option(typed(bool, "True or False"), "Only plan the job.", False)]
+
+    @takes_options(More)
+    def function(path: str, **options: Any) -> None:
+        """Summary."""
+
+    assert "dry_run: bool = False" in str(inspect.signature(function))
+    assert "How often to try. Default: 2." in str(function.__doc__)
+    assert parse_command_line(More, ["job.py", "--output=out"]) == {"output": "out"}
+    given = parse_command_line(More, ["job.py", "a", "--input=b", "--output=out", "--dry-run", "--tries", "5"])
+    assert given == {"input": ["a", "b"], "output": "out", "dry_run": True, "tries": 5}
+
+
+@pytest.mark.parametrize(("words", "name"), [((), "wordcount"), (("--name", "nightly"), "nightly")])
+def test_job_name_defaults_to_file_name(masters: FakeMasters, words: tuple[str, ...], name: str) -> None:  # noqa: F811
+    invoke("submit", "wordcount.py", "in.txt", "--output", "out", *words)
+    assert [message.name for message in masters.received if isinstance(message, SubmitJob)] == [name]
+
+
+def test_unknown_or_missing_option_is_type_error() -> None:
+    with pytest.raises(TypeError, match=r"unknown option 'reducer'; did you mean reducers\?"):
+        JOB.run(output="out", reducer=2)  # type: ignore[call-arg]
+    with pytest.raises(TypeError, match="missing required option 'output'"):
+        JOB.run(input="in.txt")  # type: ignore[call-arg]
+    with Client.over(FakeMasters()) as client, pytest.raises(TypeError, match="unknown option 'workers'"):
+        client.submit(JOB, output="out", workers=2)  # type: ignore[call-arg]
+
+
+def test_priority_may_be_enum_member() -> None:
+    assert resolve_options(SubmitOptions, {"output": "out", "priority": Priority.HIGH})["priority"] == "high"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("output", None),
+        ("masters", 8),
+        ("workers", 0),
+        ("slots", True),
+        ("reducers", "4"),
+        ("params", {"a b": "1"}),
+        ("params", {"a\n": "1"}),
+        ("params", dict.fromkeys(range(1_001), "")),
+        ("queue", None),
+        ("settings", ["input.split_bytes=1"]),
+    ],
+)
+def test_error_names_invalid_option(name: str, value: object) -> None:
+    with pytest.raises(SpecError, match=rf"^{name}: found .*, allowed: "):
+        resolve_options(RunOptions, {"output": "out", name: value})
+
+
+@pytest.mark.parametrize(("name", "value"), [("name", "a\udcff"), ("slots_max", 1 << 64)])
+def test_error_names_unserializable_option(name: str, value: Any) -> None:
+    with pytest.raises(SpecError, match=f"^{name}: found"):
+        validate(JOB, make_request(JOB, input="in", output="out", **{name: value}))
