@@ -83,7 +83,9 @@ def parse(text: str) -> dict[str, _Armed]:
         action, colon, count = rest.partition(":")
         if name not in NAMES:
             raise SpecError(f"JOBRUNNER_FAILPOINTS: no failpoint {name!r} (`jobrunner --failpoints` lists them)")
-        nth = (int(count) if count.isascii() and count.isdigit() else 0) if colon else 1
+        nth = 1
+        if colon:
+            nth = int(count) if count.isascii() and count.isdigit() else 0
         if action not in ("kill", "pause", "error") or nth < 1:
             raise SpecError(f"JOBRUNNER_FAILPOINTS: {part!r} is not name=kill|pause|error[:n], n from 1")
         armed[name] = _Armed(action, nth)
@@ -97,7 +99,8 @@ _directory = ""
 def arm(text: str) -> None:
     """Arm failpoints in this process, overriding the environment. "" disarms all."""
     global _armed, _directory
-    _armed, _directory = parse(text), ""
+    _armed = parse(text)
+    _directory = ""
 
 
 def failpoint(name: str) -> None:
@@ -119,7 +122,8 @@ def failpoint(name: str) -> None:
 
 def _take(name: str) -> str:
     """Atomically claim the action in the failpoint's file and return it, or "". Raises SpecError."""
-    path, pid = os.path.join(_directory, name), os.getpid()
+    path = os.path.join(_directory, name)
+    pid = os.getpid()
     taken = f"{path}.{pid}"
     for armed in (f"{path}@{pid}", path):
         try:

@@ -113,7 +113,9 @@ def parse_path(text: str) -> JobId | TaskId | AttemptId:
         return job
     if len(parts) in (3, 4) and all(part.isdigit() for part in parts[2:]):
         task = TaskId(job, StageName(parts[1]), int(parts[2]))
-        return task if len(parts) == 3 else AttemptId(job, task.stage, task.partition, int(parts[3]))
+        if len(parts) == 3:
+            return task
+        return AttemptId(job, task.stage, task.partition, int(parts[3]))
     raise ValueError(f"not a job, task or attempt: {text!r} (expected JOB, JOB/STAGE/17 or JOB/STAGE/17/2)")
 
 
@@ -124,4 +126,6 @@ class RecordPosition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     offset: int  # Bytes from the start of the file, or -1 if the input format does not report positions.
 
     def __str__(self) -> str:
-        return self.url if self.offset < 0 else f"{self.url} at byte {self.offset}"
+        if self.offset < 0:
+            return self.url
+        return f"{self.url} at byte {self.offset}"

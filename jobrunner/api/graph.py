@@ -162,7 +162,8 @@ class _Compiler:
         )
 
     def write(self, name: str, output: str, format: Any) -> None:
-        name = self._copy(name, forward) if self._uses[name] > 1 else name
+        if self._uses[name] > 1:
+            name = self._copy(name, forward)
         self.nodes[name] = msgspec.structs.replace(self.nodes[name], output=output, output_format=format)
 
     def _add_map(self, name: str, stage: _Stage) -> str:

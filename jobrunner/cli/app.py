@@ -170,7 +170,9 @@ def make_app(only: str = "") -> typer.Typer:
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         else:
-            parsing = _FOREIGN_OPTIONS if name == "streaming" else None
+            parsing = None
+            if name == "streaming":
+                parsing = _FOREIGN_OPTIONS
             kind = _ScriptCommand if name == "mrjob" else None
             app.command(name, cls=kind, context_settings=parsing)(command)
     return app

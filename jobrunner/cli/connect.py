@@ -58,7 +58,9 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
     environ = os.environ if environ is None else environ
     directory = where.directory
     addresses = where.cluster or (environ.get("JOBRUNNER_CLUSTER") if directory is None else None)
-    named = parse_addresses(addresses) if addresses else None
+    named = None
+    if addresses:
+        named = parse_addresses(addresses)
     token_file = where.token_file or (Path(text) if (text := environ.get(TOKEN_FILE)) else None)
     if directory is None and (not addresses or token_file is None) and home.is_dir():
         directory = home
@@ -69,13 +71,19 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
         )
     if addresses and directory is None and token_file is None:
         raise SpecError(f"no token: pass --token-file FILE or --dir DIR, or set {TOKEN_FILE}")
-    from_directory = _read_directory(directory) if directory else None
+    from_directory = None
+    if directory:
+        from_directory = _read_directory(directory)
     if token_file is not None:
         token = read_token(token_file)
-        cluster_id = from_directory.cluster_id if from_directory else _cluster_id_beside(token_file)
+        if from_directory:
+            cluster_id = from_directory.cluster_id
+        else:
+            cluster_id = _cluster_id_beside(token_file)
     else:
         assert from_directory is not None
-        token, cluster_id = from_directory.token, from_directory.cluster_id
+        token = from_directory.token
+        cluster_id = from_directory.cluster_id
     if named:
         return ClusterAddress(named, cluster_id, token, directory)
     assert from_directory is not None

@@ -196,7 +196,10 @@ def takes_options_of(other: Command, *, without: Container[str]) -> Callable[[Co
 def _run_option(name: str, option: Option, default_text: str, required: bool) -> inspect.Parameter:
     """Return the Typer parameter for a run option. Its value is None if the option is not given."""
     json_type = option.kind.json_type
-    plain = get_args(json_type)[0] if get_origin(json_type) is Annotated else json_type
+    if get_origin(json_type) is Annotated:
+        plain = get_args(json_type)[0]
+    else:
+        plain = json_type
     is_repeatable = get_origin(plain) in (tuple, dict)
     value_type: Any = list[str] if is_repeatable else plain if plain in (bool, int, float) else str
     text = option.help + (" Repeatable." if is_repeatable else "")
@@ -240,7 +243,8 @@ def _add_options(
     keyword = inspect.Parameter.KEYWORD_ONLY
     with_options.__signature__ = inspect.Signature([one.replace(kind=keyword) for one in shown])  # type: ignore[attr-defined]
     with_options.__annotations__ = {one.name: one.annotation for one in shown}
-    with_options.__name__, with_options.__doc__ = command.__name__, command.__doc__
+    with_options.__name__ = command.__name__
+    with_options.__doc__ = command.__doc__
     return with_options
 
 

@@ -64,7 +64,10 @@ def _from_file(path: Path) -> ModuleType:
     if directory not in sys.path:
         sys.path.insert(0, directory)  # Like `python file.py`. Workers also get this directory.
     taken = path.stem in sys.modules or path.stem in sys.stdlib_module_names or not path.stem.isidentifier()
-    name = f"jobrunner_target_{path.stem}" if taken else path.stem
+    if taken:
+        name = f"jobrunner_target_{path.stem}"
+    else:
+        name = path.stem
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -93,7 +96,9 @@ def _from_module(name: str) -> ModuleType:
             return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name and (name == error.name or name.startswith(error.name + ".")):
-            hint = f"; did you mean {name}.py?" if Path(name + ".py").is_file() else ""
+            hint = ""
+            if Path(name + ".py").is_file():
+                hint = f"; did you mean {name}.py?"
             raise SpecError(f"TARGET: no module {name!r}{hint}") from error
         raise _user_error(name, error) from error
     except SyntaxError as error:

@@ -109,7 +109,10 @@ class Client:
         from jobrunner.cluster.directory import SETTINGS_FILE, ClusterDir  # Slow to import.
 
         cluster = ClusterDir.read(Path(directory))
-        settings = cluster.settings() if settings is None else resolve_settings(settings, cluster.path / SETTINGS_FILE)
+        if settings is None:
+            settings = cluster.settings()
+        else:
+            settings = resolve_settings(settings, cluster.path / SETTINGS_FILE)
         client = cls(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings)
         client.connection.options = f"--dir {quote(str(directory))}"
         return client
@@ -215,7 +218,8 @@ class Client:
         from jobrunner.resume.submitter.resumption import KeptWork
         from jobrunner.rpc.tls import certificates_of
 
-        certificates, workers = certificates_of(self.settings.cluster), self.cluster().workers
+        certificates = certificates_of(self.settings.cluster)
+        workers = self.cluster().workers
         stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
         committed = (one for one in jobs if one.output == output and not limit_note_of(one))  # Trials do not count.

@@ -88,7 +88,8 @@ class ClusterConnection:
         """Cancel pending calls, close the connections and stop the thread. Idempotent."""
         with self._lock:
             self._closed = True
-            loop, thread = self._loop, self._thread
+            loop = self._loop
+            thread = self._thread
             self._loop = self._thread = None
         if loop is None or thread is None:
             return

@@ -47,7 +47,7 @@ class Problem(View, frozen=True):
 def problem(check: CheckName, nodes: Iterable[Node], message: str, fix: str) -> Problem:
     ordered = sorted(nodes)
     workers, masters = ([node.id for node in ordered if node.role == role] for role in ("worker", "master"))
-    return Problem(check, " ".join(message.split()), fix, workers, masters)
+    return Problem(check=check, message=" ".join(message.split()), fix=fix, workers=workers, masters=masters)
 
 
 def names(nodes: Iterable[Node]) -> str:
@@ -124,7 +124,10 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
         if others:
             blamed[is_source, frozenset(others)].append(node)
     for (is_source, peers), nodes in blamed.items():
-        sources, targets = (nodes, sorted(peers)) if is_source else (sorted(peers), nodes)
+        if is_source:
+            sources, targets = (nodes, sorted(peers))
+        else:
+            sources, targets = (sorted(peers), nodes)
         detail = f"{targets[0].address}: {left[sources[0], targets[0]]}"
         outgoing = "allow outgoing connections there, and check its routes and name resolution; or "
         fix = (outgoing if is_source else "") + _target_fix(targets)
@@ -133,7 +136,9 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
 
 def _target_fix(targets: Sequence[Node]) -> str:
     ports = sorted({target.address.rpartition(":")[2] for target in targets})
-    opened = f"open TCP port {' and '.join(ports)}" if len(ports) <= 2 else "open their TCP ports"
+    opened = "open their TCP ports"
+    if len(ports) <= 2:
+        opened = f"open TCP port {' and '.join(ports)}"
     if all(target.role == "master" for target in targets):
         return f"{opened} to all workers, and check that they resolve the master's name"
     return f"{opened} to all workers (`jobrunner worker --port` sets it), or advertise a reachable address with --host"
@@ -153,7 +158,10 @@ def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[s
         for version, nodes in groups.items():
             if version == usual or (not version and name in optional):
                 continue
-            found = f"{name} is {version}" if version else f"{name} is not installed"
+            if version:
+                found = f"{name} is {version}"
+            else:
+                found = f"{name} is not installed"
             install = f"install {name}=={usual}"
             if name == "Python":
                 install = f"install your clone or wheel of jobrunner with Python {usual}"
@@ -170,7 +178,8 @@ def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]
     """
     median_low, median_high = sorted(offsets.values(), key=sum)[len(offsets) // 2]
     for node, (low, high) in sorted(offsets.items()):
-        ahead_ms, behind_ms = low - median_high, median_low - high
+        ahead_ms = low - median_high
+        behind_ms = median_low - high
         if max(ahead_ms, behind_ms) > SKEW_MS_MAX:
             skew = f"{max(ahead_ms, behind_ms) / 1000:.0f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
             message = f"the clock of {names([node])} is {skew} the cluster's"

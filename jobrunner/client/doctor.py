@@ -87,7 +87,8 @@ class Doctor:
     """A single run of all checks, in the connection's event loop."""
 
     def __init__(self, connection: ClusterConnection, settings: Settings, timeout_s: float) -> None:
-        self._connection, self._settings = connection, settings
+        self._connection = connection
+        self._settings = settings
         self._timeout_ms = round(timeout_s * 1000)
         self._in_flight = asyncio.Semaphore(_CHECKS_MAX)
         self._identities: dict[Node, str] = {}  # Workers that have responded.
@@ -116,7 +117,9 @@ class Doctor:
             *diagnosis.unresponsive_problems(self._unresponsive),
             *problems,
         ]
-        return DoctorReport(not problems, len(masters), len(self._workers), checked, problems)
+        return DoctorReport(
+            ok=not problems, masters=len(masters), workers=len(self._workers), urls=checked, problems=problems
+        )
 
     async def is_shared(self, url: str) -> bool:
         """Return whether most sampled worker hosts see the same storage at `url` as this machine."""
@@ -177,7 +180,9 @@ class Doctor:
                 offsets[worker] = reading.wall_ms - relayed.received_ms, reading.wall_ms - relayed.sent_ms
 
         await asyncio.gather(*map(read, workers))
-        return list(diagnosis.clock_problems(offsets)) if offsets else []
+        if not offsets:
+            return []
+        return list(diagnosis.clock_problems(offsets))
 
     async def _check_hosts(self, urls: Sequence[str]) -> list[Problem]:
         of_stores = {_STORE_PACKAGES[scheme] for scheme in map(scheme_of, urls) if scheme in _STORE_PACKAGES}
@@ -203,7 +208,8 @@ class Doctor:
             targets = [*workers[position + 1 :], *workers[:position], *masters]
             async with self._in_flight:
                 while targets and source not in self._unresponsive:
-                    batch, targets = targets[:DIALS_MAX], targets[DIALS_MAX:]
+                    batch = targets[:DIALS_MAX]
+                    targets = targets[DIALS_MAX:]
                     check = DialPeers([DialTarget(node.address, identities[node]) for node in batch], self._timeout_ms)
                     outcome = (await self._relay(source, check, _GRACE_MS)).outcome
                     if isinstance(outcome, DialErrors):

@@ -137,9 +137,15 @@ class JobHandle:
         With `cleanup`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
         `timeout` seconds.
         """
-        deadline = None if timeout is None else time.monotonic() + timeout
+        if timeout is None:
+            deadline = None
+        else:
+            deadline = time.monotonic() + timeout
         while True:
-            left_s = _WAIT_MS / 1000 if deadline is None else max(0.0, deadline - time.monotonic())
+            if deadline is None:
+                left_s = _WAIT_MS / 1000
+            else:
+                left_s = max(0.0, deadline - time.monotonic())
             wait_ms = min(_WAIT_MS, round(left_s * 1000))
             request = WaitJob(self.id, _NO_VERSION, wait_ms, cleanup)
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
@@ -154,7 +160,10 @@ class JobHandle:
 
         Raises TimeoutError after `timeout` seconds.
         """
-        deadline = None if timeout is None else time.monotonic() + timeout
+        if timeout is None:
+            deadline = None
+        else:
+            deadline = time.monotonic() + timeout
         request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
         end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
         seen: object = None
@@ -171,7 +180,10 @@ class JobHandle:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
                 if end.done():
                     end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
-                left_s = _POLL_S if deadline is None else min(_POLL_S, max(0.0, deadline - time.monotonic()))
+                if deadline is None:
+                    left_s = _POLL_S
+                else:
+                    left_s = min(_POLL_S, max(0.0, deadline - time.monotonic()))
                 try:
                     wait_for(end, left_s)
                 except TimeoutError:
@@ -245,7 +257,9 @@ def result_of(status: JobStatus) -> JobResult:
         raise JobKilled(f"job {status.id} was killed" + (f": {error.message}" if error else ""), job=status.id)
     if error is None:
         raise TaskError(f"job {status.id} failed", job=status.id)
-    where = f" in {error.attempt or error.task}" if error.attempt or error.task else ""
+    where = ""
+    if error.attempt or error.task:
+        where = f" in {error.attempt or error.task}"
     raise TaskError(
         f"job {status.id} failed{where}: {error.message}",
         job=status.id,
@@ -293,7 +307,10 @@ def _resume_note(command: str) -> str:
     if command.endswith("...") or HIDDEN in command:  # If pasted, it would run with other arguments.
         return "to reuse its finished tasks, run it again with --resume"
     words = shlex.split(command)
-    end = words.index("--") if "--" in words else len(words)
+    if "--" in words:
+        end = words.index("--")
+    else:
+        end = len(words)
     # The same job id would refer to the job that has ended.
     dropped = {at for at, word in enumerate(words[:end]) if word.partition("=")[0] in ("--resume", "--job-id")}
     dropped |= {at + 1 for at in dropped if words[at] == "--job-id"}
@@ -339,7 +356,10 @@ def failure_notes(status: JobStatus) -> list[str]:
     error = status.error
     if error is None:
         return []
-    notes = [f"the record was {escape_controls(error.record)}"] if error.record else []
+    if error.record:
+        notes = [f"the record was {escape_controls(error.record)}"]
+    else:
+        notes = []
     if error.message.startswith("bdb.BdbQuit"):
         notes.append("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
     stages = (stage for stage in status.stages if stage.label and f"/{stage.name}/" in (error.task or ""))
@@ -362,7 +382,9 @@ def _record_at(position: RecordPosition) -> str:
         text = line.decode("utf-8", "ignore" if len(line) == _RECORD_BYTES else "strict").rstrip("\r\n")
     except (OSError, UnicodeDecodeError):
         return ""
-    return f"{text!r} of " if text.isprintable() else ""
+    if not text.isprintable():
+        return ""
+    return f"{text!r} of "
 
 
 def output_lines(status: JobStatus) -> Iterator[str]:

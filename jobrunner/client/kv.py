@@ -49,13 +49,24 @@ class _KvRequests:
         return items
 
     async def put(self, key: str, value: bytes | str, *, ephemeral: bool, if_modified: int | None) -> KeyValue | None:
-        data = value.encode() if isinstance(value, str) else value
-        compares = [] if if_modified is None else [Compare(key, modified=if_modified)]
+        if isinstance(value, str):
+            data = value.encode()
+        else:
+            data = value
+        if if_modified is None:
+            compares = []
+        else:
+            compares = [Compare(key, modified=if_modified)]
         done = await self.transact(compares, [Put(key, data, ephemeral)], [])
-        return done.found[0] if done.succeeded else None
+        if not done.succeeded:
+            return None
+        return done.found[0]
 
     async def delete(self, key: str, *, if_modified: int | None) -> bool:
-        compares = [] if if_modified is None else [Compare(key, modified=if_modified)]
+        if if_modified is None:
+            compares = []
+        else:
+            compares = [Compare(key, modified=if_modified)]
         done = await self.transact(compares, [Delete(key)], [])
         return done.succeeded and done.found[0] is not None
 

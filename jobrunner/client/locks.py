@@ -73,7 +73,8 @@ class LockHandle:
 
     @property
     def state(self) -> LeaseState:
-        session, token = self._session, self._token
+        session = self._session
+        token = self._token
         if session is None or token is None or session.is_revoked(token):
             return LeaseState.LOST
         return session.state
@@ -99,7 +100,9 @@ class LockHandle:
         """
         if self._session is not None:
             raise Refused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
-        deadline = lease_now() + self._wait_s if self._wait_s is not None else None
+        deadline = None
+        if self._wait_s is not None:
+            deadline = lease_now() + self._wait_s
         session = await self._sessions.get(self._ttl_ms)
         ticket = session.next_number()
         outcome: AnyOutcome | None = None
@@ -114,12 +117,17 @@ class LockHandle:
             if not isinstance(outcome, Busy):  # A Busy request was never queued.
                 await self._withdraw(session, ticket)
             raise
-        self._session, self._ticket, self._token = session, ticket, outcome.token
+        self._session = session
+        self._ticket = ticket
+        self._token = outcome.token
         session.add_lock(outcome.token, on_change)
         await self._wait_until_confirmed()
 
     async def _await_grant(self, session: LockSession, ticket: int, deadline: float | None) -> AnyOutcome:
-        left_ms = _POLL_MS if deadline is None else max(1, min(_POLL_MS, int((deadline - lease_now()) * 1000) + 1))
+        if deadline is None:
+            left_ms = _POLL_MS
+        else:
+            left_ms = max(1, min(_POLL_MS, int((deadline - lease_now()) * 1000) + 1))
         message = AwaitGrant(session.client, self.name, ticket, left_ms)
         try:
             return (await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)).outcome
@@ -129,7 +137,9 @@ class LockHandle:
     def _not_granted(self, outcome: AnyOutcome) -> Refused:
         if isinstance(outcome, Released):
             return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
-        owner = outcome.owner if isinstance(outcome, Busy) else ""
+        owner = ""
+        if isinstance(outcome, Busy):
+            owner = outcome.owner
         text = f"lock {self.name} is not free" + (f": {owner}" if owner else f" after {self._wait_s:g} s")
         return LockBusy(text, name=self.name, owner=owner)
 
@@ -161,7 +171,8 @@ class LockHandle:
 
         If the caller is cancelled, the release continues in the background.
         """
-        session, token = self._session, self._token
+        session = self._session
+        token = self._token
         if session is None or token is None:
             return False
         self._session = None
@@ -194,10 +205,17 @@ def make_lock_handle(
     delay: float | None,
 ) -> LockHandle:  # fmt: skip
     """Validate the arguments of `Client.lock` (times in seconds) and create a LockHandle. Raises SpecError."""
-    ttl_ms = section.ttl_ms if ttl is None else round(ttl * 1000)
-    delay_ms = section.delay_ms if delay is None else round(delay * 1000)
+    if ttl is None:
+        ttl_ms = section.ttl_ms
+    else:
+        ttl_ms = round(ttl * 1000)
+    if delay is None:
+        delay_ms = section.delay_ms
+    else:
+        delay_ms = round(delay * 1000)
     if not section.ttl_ms_min <= ttl_ms <= section.ttl_ms_max:
-        low, high = section.ttl_ms_min / 1000, section.ttl_ms_max / 1000
+        low = section.ttl_ms_min / 1000
+        high = section.ttl_ms_max / 1000
         raise SpecError(f"ttl: found {ttl_ms / 1000:g}, allowed: seconds from {low:g} to {high:g}")
     if not 0 <= delay_ms <= section.delay_ms_max:
         raise SpecError(f"delay: found {delay_ms / 1000:g}, allowed: seconds from 0 to {section.delay_ms_max / 1000:g}")
@@ -390,8 +408,12 @@ class AsyncLock(_NamedLock):
     async def __aenter__(self) -> Self:
         await self.acquire()
         if self._interrupt:
-            self._body, self._doubt = asyncio.current_task(), None
-            self._cancelled_before = self._body.cancelling() if self._body is not None else 0
+            self._body = asyncio.current_task()
+            self._doubt = None
+            if self._body is not None:
+                self._cancelled_before = self._body.cancelling()
+            else:
+                self._cancelled_before = 0
             self._cancel_body()  # The lock may have been in doubt before `_body` was set.
         return self
 
@@ -402,8 +424,10 @@ class AsyncLock(_NamedLock):
 
         If the task was also cancelled externally, the CancelledError propagates.
         """
-        body, self._body = self._body, None
-        doubt, self._doubt = self._doubt, None
+        body = self._body
+        self._body = None
+        doubt = self._doubt
+        self._doubt = None
         cancelled_by_others = False
         if doubt is not None and body is not None:
             cancelled_by_others = body.uncancel() > self._cancelled_before

@@ -16,7 +16,9 @@ _CHARS_MAX = 200  # Longer values are truncated.
 def notebook_progress() -> Callable[[JobStatus], None] | None:
     """Return a callback that updates a progress display in the current cell, or None outside a notebook."""
     ipython: Any = sys.modules.get("IPython")
-    shell = ipython.get_ipython() if ipython is not None else None
+    shell = None
+    if ipython is not None:
+        shell = ipython.get_ipython()
     if shell is None or not hasattr(shell, "kernel"):  # A terminal has no kernel.
         return None
     display: Any = ipython.display.display
@@ -43,7 +45,9 @@ def progress_html(status: JobStatus) -> str:
         f" {stage.done}/{stage.tasks}"
         for stage in status.stages
     )
-    waiting = f" waiting for {escape(status.waiting_for)}" if status.waiting_for else ""
+    waiting = ""
+    if status.waiting_for:
+        waiting = f" waiting for {escape(status.waiting_for)}"
     return f'<div title="{escape(status.id)}">{escape(status.name)} <b>{status.state.value}</b>{bars}{waiting}</div>'
 
 

@@ -85,7 +85,9 @@ class LockSession:
 
     @property
     def state(self) -> LeaseState:
-        return LeaseState.LOST if self._closed else self._lease.state(lease_now())
+        if self._closed:
+            return LeaseState.LOST
+        return self._lease.state(lease_now())
 
     @property
     def ttl_s(self) -> float:
@@ -255,5 +257,6 @@ class Sessions:
 
     async def close(self) -> None:
         """Close all sessions. Idempotent."""
-        sessions, self._by_ttl = self._by_ttl, {}
+        sessions = self._by_ttl
+        self._by_ttl = {}
         await asyncio.gather(*(session.close() for session in sessions.values()))

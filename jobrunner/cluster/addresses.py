@@ -67,7 +67,10 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
     masters = [split_address(address)[0] for address in directory.addresses]
     check_hosts([host or masters[0], *([bind] if bind else [])], settings)
     if not host:
-        host = bind if bind and not _is_wildcard(bind) else _wait_for(lambda: _own_host(masters))
+        if bind and not _is_wildcard(bind):
+            host = bind
+        else:
+            host = _wait_for(lambda: _own_host(masters))
     if is_loopback(host) and not all(map(is_loopback, masters)):
         logger.warning("this worker advertises %s: workers on other machines cannot fetch its map output", host)
     listening = _wait_for(lambda: _listening_host(bind or host))
@@ -94,7 +97,9 @@ def _listening_host(host: str) -> str:
         )
     if len(own) == 1 and not is_loopback(own[0]):
         return own[0]
-    return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+    if socket.has_dualstack_ipv6():
+        return "::"
+    return "0.0.0.0"
 
 
 def _own_host(masters: Sequence[str]) -> str:
@@ -104,7 +109,8 @@ def _own_host(masters: Sequence[str]) -> str:
     """
     if all(map(is_loopback, masters)):
         return masters[0]
-    problems, local_master = [], ""
+    problems = []
+    local_master = ""
     for master in masters:
         try:
             sources = [source for address in _resolve(master) if (source := _source_address(address))]
@@ -157,7 +163,8 @@ def _source_address(destination: str) -> str:
 
 def _wait_for(look_up: Callable[[], T]) -> T:
     """Retry `look_up` while it raises Unavailable, logging the reason. SIGTERM exits with status 0."""
-    deadline, remind_at = time.monotonic() + _WAIT_S_MAX, 0.0
+    deadline = time.monotonic() + _WAIT_S_MAX
+    remind_at = 0.0
     handler = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     try:
         while True:

@@ -57,8 +57,10 @@ def make_certificates(directory: Path) -> Certificates:
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
 
-    authority, member = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
-    own, theirs = "jobrunner cluster authority", "jobrunner cluster"
+    authority = ec.generate_private_key(ec.SECP256R1())
+    member = ec.generate_private_key(ec.SECP256R1())
+    own = "jobrunner cluster authority"
+    theirs = "jobrunner cluster"
     write_private(paths["ca.key"], private(authority))
     write_private(paths["ca.pem"], signed(own, authority, own, authority))
     write_private(paths["key.pem"], private(member))

@@ -148,7 +148,8 @@ def serve_worker_of(
     raise_descriptor_limit()  # Affects only this process: user code inherits the old limit from the fork server.
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
-    slots, file = directory.worker_slots(settings), directory.file
+    slots = directory.worker_slots(settings)
+    file = directory.file
     capacity, gpus = worker_capacity(
         settings,
         slots=slots,
@@ -207,7 +208,10 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
     if init and not (path / CLUSTER_FILE).exists():
         with locked(path, wait_s=_LOCK_S):
             if not (path / CLUSTER_FILE).exists():
-                settings = read_settings(config) if config.exists() else Settings()
+                if config.exists():
+                    settings = read_settings(config)
+                else:
+                    settings = Settings()
                 create_cluster_dir(path, settings, workers=0, slots=0)
     environ = {name: value for name, value in os.environ.items() if name == "JOBRUNNER_CLUSTER__BIND"}
     settings = override_section(ClusterDir.read(path).settings(), "cluster", {"bind": bind}, environ)
@@ -289,11 +293,13 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
 
 def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping[str, str | int | None]) -> Settings:
     """Return the cluster's settings with command-line and environment overrides applied to [worker]."""
-    settings, environ = directory.settings(), dict(os.environ)
+    settings = directory.settings()
+    environ = dict(os.environ)
     if number is not None and number < len(directory.file.workers):
         # `cluster up` chose this worker's address and already wrote its environment overrides to cluster.toml.
         host, port = directory.file.workers[number].bound
-        settings, environ = override_section(settings, "worker", {"host": host, "port": port}, {}), {}
+        settings = override_section(settings, "worker", {"host": host, "port": port}, {})
+        environ = {}
     return override_section(settings, "worker", options, environ)
 
 

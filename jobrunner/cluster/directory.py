@@ -38,7 +38,9 @@ from jobrunner.system.files import write_atomically
 from jobrunner.system.ownership import other_writers
 from jobrunner.system.portable import process_alive, process_started
 
-CLUSTER_FILE, TOKEN_FILE, SETTINGS_FILE = "cluster.json", "token", "cluster.toml"
+CLUSTER_FILE = "cluster.json"
+TOKEN_FILE = "token"
+SETTINGS_FILE = "cluster.toml"
 SEEDS_FILE = "seeds"
 DEFAULT_NAME = ".jobrunner"
 # Below the ephemeral port range, so a restarted daemon finds its port still free.
@@ -139,7 +141,10 @@ class ClusterDir(msgspec.Struct, frozen=True):
             check_writers(path, is_new=False)
             file = msgspec.json.decode((path / CLUSTER_FILE).read_bytes(), type=ClusterFile)
             token = (path / TOKEN_FILE).read_text().strip()
-            seeds = (path / SEEDS_FILE).read_text().split() if (path / SEEDS_FILE).exists() else []
+            if (path / SEEDS_FILE).exists():
+                seeds = (path / SEEDS_FILE).read_text().split()
+            else:
+                seeds = []
         except (FileNotFoundError, NotADirectoryError) as error:
             raise SpecError(f"{path} is not a cluster directory: no {Path(str(error.filename)).name}") from None
         except PermissionError as error:
@@ -211,7 +216,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
         They differ if a lost member was replaced and the original cluster.json was later restored. Return False if the
         member directory was created here but is missing. Raises SpecError if it belongs to another cluster.
         """
-        daemon, directory = self.master(master_id), self.path / f"master-{master_id}"
+        daemon = self.master(master_id)
+        directory = self.path / f"master-{master_id}"
         if not self.has_member(master_id):
             return not daemon.founded
         identity = read_identity(str(directory))
@@ -221,7 +227,9 @@ class ClusterDir(msgspec.Struct, frozen=True):
                 f"{self.cluster_id}: give each cluster a directory of its own"
             )
         if identity.member != daemon.member:
-            daemon.member, daemon.joins, daemon.founded = identity.member, True, True
+            daemon.member = identity.member
+            daemon.joins = True
+            daemon.founded = True
         return True
 
     def first_members(self) -> tuple[Member, ...]:
@@ -234,7 +242,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
         Raises CorruptData if the directory was created earlier and is now missing.
         """
         self.settle()
-        daemon, directory = self.master(master_id), self.path / f"master-{master_id}"
+        daemon = self.master(master_id)
+        directory = self.path / f"master-{master_id}"
         if not self.has_member(master_id):
             if daemon.founded:
                 remedy = f"replace it: jobrunner masters add --replace {master_id} --dir {self.path}"
@@ -270,7 +279,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
     def settle(self) -> None:
         """Rename staged directories into place, keeping the old ones under other names."""
         for daemon in self.file.masters:
-            staged, final = self.staged(daemon.id), self.path / f"master-{daemon.id}"
+            staged = self.staged(daemon.id)
+            final = self.path / f"master-{daemon.id}"
             if staged.is_dir():
                 set_aside(final)
                 staged.rename(final)
@@ -380,7 +390,10 @@ def renew_master(directory: ClusterDir, daemon: Daemon) -> None:
         raise SpecError(
             f"master {daemon.id} is not responding, but its process is alive: kill it first (kill -9 {daemon.pid})"
         )
-    daemon.member, daemon.joins, daemon.founded, daemon.pid = uuid.uuid4().hex, True, False, 0
+    daemon.member = uuid.uuid4().hex
+    daemon.joins = True
+    daemon.founded = False
+    daemon.pid = 0
     directory.write()
     set_aside(directory.path / f"master-{daemon.id}")
 

@@ -58,7 +58,8 @@ logger = logging.getLogger(__name__)
 
 _STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
 _CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
-_LISTEN_S, _LISTEN_POLL_S = 0.5, 0.004
+_LISTEN_S = 0.5
+_LISTEN_POLL_S = 0.004
 _RESTARTS_MAX = 100
 _EARLY_EXITS_MAX = 5  # This many consecutive false starts are a crash loop.
 _EARLY_EXIT_S = 10.0  # An exit within this time of starting is a false start.
@@ -311,7 +312,10 @@ class _Supervisor:
         hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
         directory = ClusterDir.read(path)
         directory.settings()  # Parsed once for all children.
-        self._finished = finished_directories(path) if directory.settings().resume.bytes_max else ()
+        if directory.settings().resume.bytes_max:
+            self._finished = finished_directories(path)
+        else:
+            self._finished = ()
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._master, directory, daemon.id)))
         for daemon in directory.file.workers:
@@ -365,7 +369,9 @@ class _Supervisor:
         """Restart dead processes until the command closes its socket or dies."""
         while True:
             due = [child.due for child in self._children if not child.pid and child.due]
-            timeout_s = max(0.0, min(due) - time.monotonic()) if due else None
+            timeout_s = None
+            if due:
+                timeout_s = max(0.0, min(due) - time.monotonic())
             ready, _, _ = select.select([self._command, self._wake], [], [], timeout_s)
             if self._command in ready:
                 return

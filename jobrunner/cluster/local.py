@@ -89,12 +89,16 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
 
     `workers` is None if the user did not specify it.
     """
-    file, current = cluster.file, cluster.settings()
-    masters = settings.cluster.masters if settings.cluster.masters != current.cluster.masters else None
+    file = cluster.file
+    current = cluster.settings()
+    masters = None
+    if settings.cluster.masters != current.cluster.masters:
+        masters = settings.cluster.masters
     counts = [("masters", masters, len(file.masters)), ("workers", workers, len(file.workers))]
     counts.append(("slots of each worker", slots or settings.worker.slots or None, cluster.worker_slots(current)))
     lines = [f"{name}: stays {value}, not {given}" for name, given, value in counts if given not in (None, value)]
-    current_values, requested_values = msgspec.to_builtins(current), msgspec.to_builtins(settings)
+    current_values = msgspec.to_builtins(current)
+    requested_values = msgspec.to_builtins(settings)
     for section, keys in current_values.items():
         for key, value in keys.items():
             given = requested_values[section][key]
@@ -176,7 +180,9 @@ _CHILDREN: dict[int, "subprocess.Popen[bytes]"] = {}
 def _exit_status(daemon: Daemon) -> int | None:
     """Return the exit status of a daemon started by this process, or None if it is running or not a child."""
     process = _CHILDREN.get(daemon.pid)
-    return process.poll() if process is not None else None
+    if process is None:
+        return None
+    return process.poll()
 
 
 def _just_died(cluster: ClusterDir) -> bool:

@@ -157,7 +157,10 @@ def _read_original(directory: Path) -> ClusterDir:
 def new_member(cluster: ClusterDir, master_id: int, address: str) -> Daemon:
     """Create the entry and directory for a new member that replaces the lost master `master_id` at a new address."""
     daemon = cluster.master(master_id)
-    daemon.member, daemon.address, daemon.joins, daemon.founded = uuid.uuid4().hex, address, True, False
+    daemon.member = uuid.uuid4().hex
+    daemon.address = address
+    daemon.joins = True
+    daemon.founded = False
     make_directory(cluster, daemon)
     return daemon
 
@@ -235,7 +238,9 @@ def _master_to_add(cluster: ClusterDir, members: list[MasterMember], voting: set
     if master_id is None:
         begun = [daemon for daemon in cluster.file.masters if daemon.joins and daemon.member not in voting]
         free = [daemon for daemon in begun if not any(one.votes and one.id == daemon.id for one in members)]
-        return free[0] if free else add_master_entry(cluster, _free_master_id(cluster, members))
+        if free:
+            return free[0]
+        return add_master_entry(cluster, _free_master_id(cluster, members))
     if master_id < 0:
         raise SpecError(f"--id: found {master_id}, allowed: 0 and above")
     daemon = next((one for one in cluster.file.masters if one.id == master_id), None)

@@ -107,7 +107,9 @@ class Recovery:
 
     def losses(self) -> str:
         """Describe what may be lost."""
-        log, count, left = self.best_log, len(self.best_log.voters), len(self._voters_left())
+        log = self.best_log
+        count = len(self.best_log.voters)
+        left = len(self._voters_left())
         if self.has_quorum:
             return f"{left} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
         return (
@@ -120,7 +122,8 @@ class Recovery:
     def backup(self) -> Backup:
         """Return the state after the last entry of the best log."""
         replayed = self._replay()
-        file, log = self.cluster.file, self.best_log
+        file = self.cluster.file
+        log = self.best_log
         about = BackupInfo(
             cluster_id=self.cluster.cluster_id, member=log.identity.member, index=log.last_index,
             epoch=_highest_term(self.masters), made_ms=wall_ms(), complete=self.has_quorum, masters=len(file.masters),
@@ -133,13 +136,18 @@ class Recovery:
 
         The old directories are kept as master-N.old-M. Safe to rerun if interrupted.
         """
-        replayed, log, cluster = self._replay(), self.best_log, self.cluster
+        replayed = self._replay()
+        log = self.best_log
+        cluster = self.cluster
         _check_clock(now_ms, replayed.at_ms)
         cluster.drop_staged()
         reset_for_new_group(replayed.state, now_ms)
         cluster.file.cluster_id = uuid.uuid4().hex
         for daemon in cluster.file.masters:
-            daemon.member, daemon.pid, daemon.founded, daemon.joins = uuid.uuid4().hex, 0, True, False
+            daemon.member = uuid.uuid4().hex
+            daemon.pid = 0
+            daemon.founded = True
+            daemon.joins = False
         begin = _snapshot(cluster, replayed.state, index=log.last_index, epoch=_highest_term(self.masters))
         for daemon in cluster.file.masters:
             cluster.make_member(daemon.id, cluster.staged(daemon.id), begin)
@@ -169,7 +177,8 @@ def restore_cluster(
     `file` is the backup's name for error messages. `directory` must be empty or absent. For `addresses`, see
     `create_cluster_dir`. Raises SpecError, CorruptData or LogTooNew.
     """
-    about, state = backup.about, state_of(backup, file)
+    about = backup.about
+    state = state_of(backup, file)
     _check_clock(now_ms, about.made_ms)
     reset_for_new_group(state, now_ms)
 

@@ -63,7 +63,7 @@ def mark_temporary(path: Path) -> None:
 
 def record_job(path: Path, job: JobId, output: str, *, is_unique: bool) -> None:
     """Record a temporary directory's job before it is submitted."""
-    data = msgspec.json.encode(RunJob(job, output, is_unique, this_host(), os.getpid()))
+    data = msgspec.json.encode(RunJob(job=job, output=output, is_unique=is_unique, host=this_host(), pid=os.getpid()))
     with contextlib.suppress(OSError):  # Without the record, the next run only reports the job's files.
         write_atomically(str(path / TEMPORARY), data, sync_file=False, sync_name=False)
 
@@ -197,7 +197,8 @@ def _locked_if_killed(path: Path) -> Iterator[bool]:
 
 def _is_of_another_machine(path: Path) -> bool:
     """Return whether the run was on another machine, whose locks may not be visible on a shared file system."""
-    job, here = job_of_run(path), this_host()
+    job = job_of_run(path)
+    here = this_host()
     if job is None or (here.boot_id and job.host.boot_id == here.boot_id):
         return False
     return job.host.hostname != here.hostname

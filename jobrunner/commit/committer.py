@@ -250,7 +250,10 @@ class DirectoryCommitter(OutputCommitter):
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         """Create a committer. For a non-local URL, `path` is the output's path on `disk`."""
-        self.paths = staging_paths_at(path, plan.job) if path else staging_paths(plan.output.url, plan.job)
+        if path:
+            self.paths = staging_paths_at(path, plan.job)
+        else:
+            self.paths = staging_paths(plan.output.url, plan.job)
         self._plan = plan
         self._disk = disk or PosixDisk()
         self._tested = _tested_devices if disk is None else None
@@ -279,26 +282,31 @@ class DirectoryCommitter(OutputCommitter):
         staging.delete_sentinel(self.paths, self._disk)
 
     def prove_access(self) -> None:
-        paths, disk = self.paths, self._disk
+        paths = self.paths
+        disk = self._disk
         if self._plan.output.has_sentinel:
             is_seen = staging.find_sentinel(paths, disk) is not None
         else:
             is_seen = disk.stat(paths.staging) is not None or disk.stat(paths.trash) is not None
         if not is_seen and inspect_output(paths.output, disk).job != paths.job:
-            what = (
-                "does not exist" if disk.stat(paths.parent) is None else "is not the directory that the submitter saw"
-            )
+            what = "is not the directory that the submitter saw"
+            if disk.stat(paths.parent) is None:
+                what = "does not exist"
             raise StageGone(f"{paths.parent} {what}", url=paths.output)
 
     def check_writable(self, *, thorough: bool) -> None:
-        paths, disk = self.paths, self._disk
+        paths = self.paths
+        disk = self._disk
         places = [os.path.dirname(staging.find_sentinel(paths, disk) or paths.output)]
         if thorough and disk.stat(paths.temporary) is not None:
             places += [paths.parent, paths.temporary]
         if isinstance(disk, PosixDisk):
             for place in places:
                 if not os.access(place, os.W_OK | os.X_OK):
-                    number = errno.EROFS if os.statvfs(place).f_flag & os.ST_RDONLY else errno.EACCES
+                    if os.statvfs(place).f_flag & os.ST_RDONLY:
+                        number = errno.EROFS
+                    else:
+                        number = errno.EACCES
                     raise OSError(number, os.strerror(number), place)
         elif thorough:
             probe = os.path.join(places[-1], f".probe-{uuid.uuid4().hex}")
@@ -330,7 +338,9 @@ class DirectoryCommitter(OutputCommitter):
         published = self._retry.run_unrefusable(
             lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
         )
-        return "published" if published else "withdrawn"
+        if published:
+            return "published"
+        return "withdrawn"
 
     def clean_up(self) -> bool:
         return self._retry.run_unrefusable(
@@ -381,9 +391,15 @@ class ObjectStoreCommitter(OutputCommitter):
         self, plan: CommitPlan, *, store: ObjectStore | None = None, sleep: Callable[[float], None] = time.sleep
     ) -> None:
         output = plan.output
-        opened, path = open_store(output.url) if store is None else (store, output.url.partition("://")[2])
+        if store is None:
+            opened, path = open_store(output.url)
+        else:
+            opened, path = (store, output.url.partition("://")[2])
         self.paths = StorePaths(output.url, path, plan.job)
-        self.store = opened if output.commit == opened.kind else ManifestStore(opened)
+        if output.commit == opened.kind:
+            self.store = opened
+        else:
+            self.store = ManifestStore(opened)
         self._plan = plan
         self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
         self._shown = shown_url(output.url)
@@ -414,7 +430,8 @@ class ObjectStoreCommitter(OutputCommitter):
         self.store.delete(self.paths.sentinel)
 
     def prove_access(self) -> None:
-        paths, store = self.paths, self.store
+        paths = self.paths
+        store = self.store
         if self._plan.output.has_sentinel:
             is_seen = store.head(paths.sentinel) is not None
         else:
@@ -455,7 +472,9 @@ class ObjectStoreCommitter(OutputCommitter):
             self.prove_access()
             return retract_store(self.paths, self.store, can_swap=self._plan.output.can_swap)
 
-        return "published" if self._retry.run_unrefusable(action, what="retract", url=self._shown) else "withdrawn"
+        if self._retry.run_unrefusable(action, what="retract", url=self._shown):
+            return "published"
+        return "withdrawn"
 
     def clean_up(self) -> bool:
         return self._retry.run_unrefusable(

@@ -34,9 +34,20 @@ def summarize(files: list[OutputFile], store_listing: Callable[[bytes], None]) -
 
 
 def _summary(files: Sequence[OutputFile], checksum: str) -> OutputFile:
-    records, size = sum(file.records for file in files), sum(file.bytes for file in files)
-    name, schema = files[0].file.rpartition("/")[2], max(file.schema for file in files)
-    return OutputFile(files[0].output, f"{files[0].output}/{name}", records, size, checksum, "", schema, len(files))
+    records = sum(file.records for file in files)
+    size = sum(file.bytes for file in files)
+    name = files[0].file.rpartition("/")[2]
+    schema = max(file.schema for file in files)
+    return OutputFile(
+        output=files[0].output,
+        file=f"{files[0].output}/{name}",
+        records=records,
+        bytes=size,
+        checksum=checksum,
+        types="",
+        schema=schema,
+        count=len(files),
+    )
 
 
 def is_summarized(winner: Winner) -> bool:

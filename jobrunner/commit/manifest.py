@@ -135,14 +135,14 @@ def make_record(
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
-        job,
-        output,
-        if_exists,
-        sorted(winners, key=lambda winner: winner.partition),
-        counters,
-        [InputEntry(shown_url(file.url), file.bytes, file.mtime_ns, file.etag) for file in inputs],
-        commit,
-        list(not_promised),
+        job=job,
+        output=output,
+        if_exists=if_exists,
+        winners=sorted(winners, key=lambda winner: winner.partition),
+        counters=counters,
+        inputs=[InputEntry(shown_url(file.url), file.bytes, file.mtime_ns, file.etag) for file in inputs],
+        commit=commit,
+        not_promised=list(not_promised),
         formats=list(formats),
         limit=limit,
         earlier_code=list(earlier_code),
@@ -197,7 +197,9 @@ def refuse_dropped_partitions(record: CommitRecord, old: Iterable[Part]) -> None
 
 
 def describe_dropped(output: str, partitions: Sequence[str]) -> str:
-    more = f" and {len(partitions) - 1} more" if len(partitions) > 1 else ""
+    more = ""
+    if len(partitions) > 1:
+        more = f" and {len(partitions) - 1} more"
     return (
         f"--if-exists replace replaces all of {output}, which would drop the partition {min(partitions)[:200]}{more}; "
         'to keep the others, write a Delta or Iceberg table with mode="overwrite_partitions", or one output for each '
@@ -235,16 +237,16 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
     bad = [file for file in files if file.output == BAD_RECORDS]
     named = [file for file in files if file.output not in (MAIN_OUTPUT, BAD_RECORDS)]
     return Manifest(
-        record.job,
-        parts,
-        record.counters,
-        record.inputs,
-        record.commit,
-        record.not_promised,
-        bad,
-        named,
-        record.formats,
-        _row_schemas(record),
+        job=record.job,
+        parts=parts,
+        counters=record.counters,
+        inputs=record.inputs,
+        commit=record.commit,
+        not_promised=record.not_promised,
+        bad_records=bad,
+        named_parts=named,
+        formats=record.formats,
+        row_schemas=_row_schemas(record),
         limit=record.limit,
         earlier_code=record.earlier_code,
     )
@@ -295,14 +297,19 @@ def listed_names(data: bytes) -> set[str]:
     Collects every `name` and `path` value, so that it also handles manifests from newer versions.
     """
     manifest = msgspec.json.decode(data)
-    names, values = {SUCCESS}, [manifest]
+    names = {SUCCESS}
+    values = [manifest]
     while values:
         value = values.pop()
         if isinstance(value, dict):
             names |= {str(value[key]) for key in ("name", "path") if key in value}
         values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
     formats = manifest.get("formats", ())
-    outputs = {f"{entry['output']}/" for entry in formats} if len(formats) > 1 else set()  # They may be empty.
+    # They may be empty.
+    if len(formats) > 1:
+        outputs = {f"{entry['output']}/" for entry in formats}
+    else:
+        outputs = set()
     return names | outputs | directories_of(names | outputs)
 
 
@@ -335,7 +342,10 @@ def check_files(winners: Sequence[Winner], *, where: str) -> None:
             raise CorruptData(f"{where}: partition {winner.partition} has two winners", url=where)
         partitions.add(winner.partition)
         for file in winner.files:
-            is_valid = is_inside(file.file) if file.count else is_part_name(file.file) and file.file not in names
+            if file.count:
+                is_valid = is_inside(file.file)
+            else:
+                is_valid = is_part_name(file.file) and file.file not in names
             if not is_valid:
                 raise CorruptData(f"{where}: {file.file!r} is an invalid or duplicate part name", url=where)
             names.add(file.file)

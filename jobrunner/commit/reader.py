@@ -63,7 +63,9 @@ class Output(msgspec.Struct, frozen=True):
     def columns(self) -> list[str] | None:
         """The names of the fields in order, including partition columns, or None unless the output has rows."""
         types = self.manifest.columns_of(self.name)
-        return None if types is None else list(types)
+        if types is None:
+            return None
+        return list(types)
 
     def path(self, part: Part) -> str:
         """Return the URL of a part."""
@@ -121,7 +123,8 @@ class Output(msgspec.Struct, frozen=True):
         A custom format yields the records of its reader instead. Raises SpecError if the types are ambiguous; use
         `lines` or `arrow` in that case. Raises CorruptData if a part is missing or does not match the manifest.
         """
-        format, columns = self._format(), self.manifest.columns_of(self.name)
+        format = self._format()
+        columns = self.manifest.columns_of(self.name)
         if columns is not None:
             return chain.from_iterable(self._rows(format, part, columns) for part in self.parts)
         return chain.from_iterable([self._records(format, part) for part in self.parts])
@@ -132,14 +135,21 @@ class Output(msgspec.Struct, frozen=True):
             return self.format or output_format("text")
         format = self.format or stored_format(self.manifest.format_of(parts[0]), parts[0].name)
         is_printed = self.columns is not None and not format.writes_rows()  # See `OutputPlan.is_printed`.
-        return output_format("jsonl") if is_printed else format
+        if is_printed:
+            return output_format("jsonl")
+        return format
 
     def _stored(self, part: Part, columns: dict[str, Any]) -> StoredPart:
-        file, opener = InputFile(self.path(part), part.bytes, -1), partial(self._open_checked, part)
-        return StoredPart(part.name, file, part.types, partial(self.blocks, part), opener, columns)
+        file = InputFile(self.path(part), part.bytes, -1)
+        opener = partial(self._open_checked, part)
+        return StoredPart(
+            name=part.name, file=file, types=part.types, blocks=partial(self.blocks, part), open=opener, columns=columns
+        )
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[Any]:
-        return format.read_back(self._stored(part, {})) if part.records else self._verify_empty(part)
+        if part.records:
+            return format.read_back(self._stored(part, {}))
+        return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, Any]) -> Iterator[Any]:
         if not part.records:
@@ -176,16 +186,24 @@ class Output(msgspec.Struct, frozen=True):
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
             format = self._format()
-            options["format"] = format.row_dataset_format(columns) if columns else format.dataset_format(parts[0].types)
+            if columns:
+                options["format"] = format.row_dataset_format(columns)
+            else:
+                options["format"] = format.dataset_format(parts[0].types)
         if options["format"] is None:
             raise SpecError(
                 f"{shown_url(self.url)}: Arrow cannot read {parts[0].name}; pass format=, or use open(part)"
             )
         if "schema" not in options:
             is_uniform = columns and self._format().shares_schema
-            options["schema"] = None if is_uniform else _arrow_schema(paths, options, columns or {})
+            if is_uniform:
+                options["schema"] = None
+            else:
+                options["schema"] = _arrow_schema(paths, options, columns or {})
         dataset = pyarrow.dataset.dataset(paths, **options)
-        return _with_partitions(dataset, parts, columns) if columns and "=" in parts[0].name else dataset
+        if columns and "=" in parts[0].name:
+            return _with_partitions(dataset, parts, columns)
+        return dataset
 
 
 def _partition_values(part: Part, columns: dict[str, Any]) -> dict[str, Any]:
@@ -196,13 +214,16 @@ def _with_partitions(dataset: Any, parts: list[Part], columns: dict[str, Any]) -
     """Add the partition columns to a dataset. Their values come from the manifest, since files may have other paths."""
     import pyarrow.dataset
 
-    types, schema = partition_types(parts[0].name, columns), dataset.schema
+    types = partition_types(parts[0].name, columns)
+    schema = dataset.schema
     for name, kind in types.items():
         schema = schema if name in schema.names else schema.append(pyarrow.field(name, kind))
 
     def condition(name: str, value: Any) -> Any:
         field = pyarrow.dataset.field(name)
-        return field.is_null() if value is None else field == pyarrow.scalar(value, schema.field(name).type)
+        if value is None:
+            return field.is_null()
+        return field == pyarrow.scalar(value, schema.field(name).type)
 
     partitions = [reduce(and_, starmap(condition, _partition_values(part, columns).items())) for part in parts]
     return pyarrow.dataset.FileSystemDataset.from_paths(
@@ -293,7 +314,9 @@ def _arrow_schema(paths: list[str], options: dict[str, Any], columns: dict[str, 
 
     def schema_of(path: str) -> Any:
         found = pyarrow.dataset.dataset(path, **options).schema
-        return pyarrow.schema(list(_written_type(pyarrow.struct(list(found)), columns))) if is_json else found
+        if is_json:
+            return pyarrow.schema(list(_written_type(pyarrow.struct(list(found)), columns)))
+        return found
 
     return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
 
@@ -308,7 +331,10 @@ def _written_type(found: Any, kind: Any) -> Any:
     from jobrunner.formats.values.types import arrow_type
 
     if pa.types.is_struct(found):
-        kinds = kind if isinstance(kind, dict) else dict.fromkeys((field.name for field in found), kind)
+        if isinstance(kind, dict):
+            kinds = kind
+        else:
+            kinds = dict.fromkeys((field.name for field in found), kind)
         return pa.struct([field.with_type(_written_type(field.type, kinds.get(field.name))) for field in found])
     if pa.types.is_list(found):
         return pa.list_(_written_type(found.value_type, kind[1] if isinstance(kind, list) and kind[1:] else kind))
@@ -317,7 +343,9 @@ def _written_type(found: Any, kind: Any) -> Any:
         return arrow_type(kind)
     if name in ("int", "uint", "bigint") and pa.types.is_floating(found):
         return arrow_type("bigint")
-    return pa.string() if pa.types.is_timestamp(found) and name != "date" else found
+    if pa.types.is_timestamp(found) and name != "date":
+        return pa.string()
+    return found
 
 
 _READ_BYTES = 1 << 20
@@ -340,7 +368,10 @@ class VerifyReport(msgspec.Struct, frozen=True):
 
 def verify_output(url: str) -> VerifyReport:
     """Read every file and compare it with _SUCCESS. Raises OSError only if `url` cannot be read at all."""
-    path = local_path(url) if is_local(url) else canonical_url(url)
+    if is_local(url):
+        path = local_path(url)
+    else:
+        path = canonical_url(url)
     success = f"{path}/{SUCCESS}"
     try:
         with open_input(success) as file:
@@ -355,7 +386,10 @@ def verify_output(url: str) -> VerifyReport:
     for part in manifest.files:
         problems += part_problems(path, part, counts_lines=has_lines[part.output])
     listed = {part.name for part in manifest.all_parts if not part.path}
-    outputs = set(manifest.outputs) if len(manifest.outputs) > 1 else set()
+    if len(manifest.outputs) > 1:
+        outputs = set(manifest.outputs)
+    else:
+        outputs = set()
     for name in _visible_names(path, listed_directories(listed) | outputs):
         if name not in listed:
             problems.append(f"{name} is not in the manifest")

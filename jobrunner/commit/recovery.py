@@ -175,7 +175,10 @@ def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPol
     disk = disk or PosixDisk()
     path = os.path.abspath(local_path(output_or_staging, "output"))
     own = parse_staging_path(path)
-    jobs = {own[0].job: own[0]} if own else _staging_of(path, disk)
+    if own:
+        jobs = {own[0].job: own[0]}
+    else:
+        jobs = _staging_of(path, disk)
     return [_recover_job(paths, disk, retry) for _, paths in sorted(jobs.items())]
 
 
@@ -301,7 +304,8 @@ class StoreOutput(msgspec.Struct, frozen=True):
             self.store.delete(paths.sentinel)
 
     def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> Recovered:
-        job, paths = leftover.job, self._paths(leftover.job)
+        job = leftover.job
+        paths = self._paths(leftover.job)
         if not leftover.is_decided:
             detail = f"{shown_url(paths.staging)} has no COMMIT.json"
             return Recovered(job, self.url, RecoveryOutcome.UNDECIDED, detail)
@@ -310,7 +314,10 @@ class StoreOutput(msgspec.Struct, frozen=True):
         refused = _refuse_older(record, current, output=self.url, staging=paths.staging)
         if refused is not None:
             return refused
-        store = self.store if record.commit == self.store.kind else ManifestStore(self.store)
+        if record.commit == self.store.kind:
+            store = self.store
+        else:
+            store = ManifestStore(self.store)
         try:
             retry.run(StorePublisher(paths, record, store).publish, what="publish", url=self.url)
         except CommitRefused as error:

@@ -74,7 +74,10 @@ def choose_committer(url: str, preferred: str = "auto") -> type[OutputCommitter]
     `preferred` is the setting `output.commit`, which may apply to all outputs of a cluster. A caller that requires a
     particular committer uses `committer_named` instead. Raises SpecError.
     """
-    candidates = [] if preferred == "auto" else [committer_named(preferred)]
+    if preferred == "auto":
+        candidates = []
+    else:
+        candidates = [committer_named(preferred)]
     return next(committer for committer in (*candidates, *BUILT_IN.values()) if committer.supports(url))
 
 

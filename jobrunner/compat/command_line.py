@@ -27,7 +27,8 @@ class CommandLine(msgspec.Struct, frozen=True):
     @classmethod
     def parse(cls, words: Sequence[str]) -> "CommandLine":
         """Parse the arguments of `mapred streaming`, in any order. Raises SpecError."""
-        values, rest = dict[str, list[str]](), list(reversed(words))
+        values = dict[str, list[str]]()
+        rest = list(reversed(words))
         while rest:
             word = rest.pop()
             if word.startswith("-D") and word != "-D":
@@ -35,7 +36,9 @@ class CommandLine(msgspec.Struct, frozen=True):
                 word = "-D"
             name = word.lstrip("-")
             if name == word or name not in _OPTIONS:
-                hint = nearest(name, _OPTIONS) if name != word else "; quote a command that has arguments"
+                hint = "; quote a command that has arguments"
+                if name != word:
+                    hint = nearest(name, _OPTIONS)
                 raise SpecError(f"found {word!r}, allowed: an option of Hadoop Streaming or of jobrunner{hint}")
             known = values.setdefault("D" if name == "jobconf" else name, [])
             if name in IGNORED_FLAGS:
@@ -52,7 +55,9 @@ class CommandLine(msgspec.Struct, frozen=True):
         return cls(values)
 
     def one(self, name: str) -> str | None:
-        return self.values[name][0] if name in self.values else None
+        if name in self.values:
+            return self.values[name][0]
+        return None
 
     def all(self, *names: str) -> list[str]:
         return [value for name in names for value in self.values.get(name, ())]
@@ -69,7 +74,9 @@ class CommandLine(msgspec.Struct, frozen=True):
 
     @property
     def output(self) -> str | None:
-        return None if (url := self.one("output")) is None else plain_path(url)
+        if (url := self.one("output")) is None:
+            return None
+        return plain_path(url)
 
 
 def plain_path(url: str) -> str:

@@ -39,7 +39,9 @@ _SLOP = 0.1  # A remainder of up to this share of the split size does not get a 
 
 def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Sequence[int]:
     count = min(math.ceil(file.bytes / split_bytes - _SLOP), file.bytes // split_bytes_min)
-    return [file.bytes * number // count for number in range(count)] if count > 1 else [0]
+    if count > 1:
+        return [file.bytes * number // count for number in range(count)]
+    return [0]
 
 
 def _batch_of(block: bytes) -> Any:
@@ -82,12 +84,15 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
             return _equal_starts(file, context.split_bytes, self.split_bytes_min)
         if file.bytes < 0 or recognise(read_head(file.url, HEAD_BYTES), file.url, encoding=context.encoding).whole:
             raise SpecError(f"input: found {shown_url(file.url)}, allowed with NLineInputFormat: uncompressed UTF-8")
-        starts, position, lines = [0], 0, 0
+        starts = [0]
+        position = 0
+        lines = 0
         with open_input(file.url) as stream:
             while data := read_exactly(stream, _SCAN_BYTES):
                 ends = [position + match.end() for match in re.finditer(b"\n", data)]
                 starts += ends[-(lines + 1) % self.lines_per_task :: self.lines_per_task]
-                position, lines = position + len(data), lines + len(ends)
+                position = position + len(data)
+                lines = lines + len(ends)
         return [start for start in starts if start < file.bytes]
 
 
@@ -106,7 +111,10 @@ class _TextReader(BatchReader):
         format = self._format
         for data in self._read_range():
             data = data if data.endswith(b"\n") else data + b"\n"
-            block = with_newlines(data) if format.splits_at_cr else data
+            if format.splits_at_cr:
+                block = with_newlines(data)
+            else:
+                block = data
             if format.key_separator is not None:
                 keys, values = Fields(format.key_separator).split(split_lines(block))
                 yield self._with_keys(keys, values)
@@ -121,7 +129,9 @@ class _TextReader(BatchReader):
                 yield self._with_keys(self._offsets(self._offset + starts), unterminated(split_lines(block)))
 
     def _delimited(self) -> Iterator[bytes]:
-        delimiter, held, start = self._format.delimiter, b"", 0
+        delimiter = self._format.delimiter
+        held = b""
+        start = 0
 
         def lines(records: list[bytes]) -> bytes:
             sizes = np.fromiter(map(len, records), np.int64) + len(delimiter)
@@ -175,7 +185,8 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
         for pairs in SequenceFile().read(stream, byte_range):
             block = io.BytesIO()
             for key, value in pairs:
-                key, value = self._text(key, header.key), self._text(value, header.value)
+                key = self._text(key, header.key)
+                value = self._text(value, header.value)
                 if self.separator == INTERNAL_SEPARATOR and re.search(b"[\r\n]", key + value):
                     url = byte_range.file.url
                     what = f"the record with key {key!r:.100} has a line break, allowed: only with a -mapper program"
@@ -186,11 +197,16 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
     def _text(self, value: Any, writable: str) -> bytes:
         """Format a value as its Writable does."""
         if isinstance(value, bytes):
-            return value.hex(" ").encode() if self.as_text else value
+            if self.as_text:
+                return value.hex(" ").encode()
+            return value
         if isinstance(value, float):
             value = java_double(float(str(np.float32(value))) if writable == "FloatWritable" else value)
         elif value is None or isinstance(value, bool):
-            value = "(null)" if value is None else str(value).lower()
+            if value is None:
+                value = "(null)"
+            else:
+                value = str(value).lower()
         return str(value).encode("utf-8", "surrogateescape")
 
 

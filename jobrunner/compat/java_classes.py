@@ -25,7 +25,11 @@ _FIELD_RANGE = re.compile(r"(\d{1,4})|(\d{0,4})-(\d{0,4})", re.ASCII)
 def java_double(number: float) -> str:
     """Format a number as Java's Double.toString() does."""
     if not math.isfinite(number):
-        return "NaN" if math.isnan(number) else "Infinity" if number > 0 else "-Infinity"
+        if math.isnan(number):
+            return "NaN"
+        if number > 0:
+            return "Infinity"
+        return "-Infinity"
     if number == 0 or 1e-3 <= abs(number) < 1e7:
         return repr(number)
     sign, digits, _ = (exact := Decimal(repr(number))).as_tuple()
@@ -69,7 +73,9 @@ def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     def lines() -> Iterator[bytes]:
         for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):
             kind, colon, name = key.partition(b":")
-            aggregator = _BY_LOWER_CASE.get(kind.lower()) if colon else None
+            aggregator = None
+            if colon:
+                aggregator = _BY_LOWER_CASE.get(kind.lower())
             if aggregator is None:
                 allowed = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
                 raise Fatal(f"reducer aggregate: found the key {key!r:.200}, allowed: {allowed}")
@@ -120,15 +126,18 @@ class FieldSelection(msgspec.Struct, frozen=True):
         def pick(numbers: Iterable[int]) -> list[bytes]:
             return [fields[number] if number < len(fields) else b"" for number in numbers]
 
-        key, value = pick(self.key), pick(self.value) + ([] if self.rest is None else fields[self.rest :])
+        key = pick(self.key)
+        value = pick(self.value) + ([] if self.rest is None else fields[self.rest :])
         if not self.key:
-            key, value = value, []
+            key = value
+            value = []
         return self.separator.join(key) + INTERNAL_SEPARATOR + self.separator.join(value) + b"\n"
 
 
 def _parse_fields(name: str, spec: str) -> tuple[tuple[int, ...], int | None]:
     """Return the listed fields, and the start of the last open range."""
-    fields, rest = list[int](), None
+    fields = list[int]()
+    rest = None
     for item in filter(None, spec.split(",")):
         if not (match := _FIELD_RANGE.fullmatch(item)):
             raise SpecError(f"{name}: found {item!r}, allowed: N, N-M or N-")

@@ -38,7 +38,8 @@ class KeyPart(msgspec.Struct, frozen=True):
 
     def locate(self, data: Any, offsets: Any, separator: bytes) -> tuple[Any, Any, Any]:
         """Return the start and end of this part in each key, and whether the key has it."""
-        starts, ends = offsets[:-1].astype(np.int64), offsets[1:]
+        starts = offsets[:-1].astype(np.int64)
+        ends = offsets[1:]
 
         def field_start(number: int) -> Any:
             if number == 1:
@@ -57,7 +58,9 @@ class KeyPart(msgspec.Struct, frozen=True):
 
 def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
     """Parse options in the style of sort(1), such as "-k1,1 -k2,2nr". `name` is their property. Raises SpecError."""
-    parts, flags, words = [], "", iter(options.split())
+    parts = []
+    flags = ""
+    words = iter(options.split())
     for word in words:
         if word in ("-n", "-r", "-nr"):
             flags += word[1:]
@@ -65,7 +68,15 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
             logger.warning("%s: %s is ignored, as in Hadoop, which knows only -k, -n, -r and -nr", name, word)
         elif match := _KEY.fullmatch(word[2:] or next(words, "")):
             field, byte, own, last_field, last_byte, more = match.groups("")
-            parts.append(KeyPart(int(field), int(byte or 1), int(last_field or 0), int(last_byte or 0), own + more))
+            parts.append(
+                KeyPart(
+                    first_field=int(field),
+                    first_byte=int(byte or 1),
+                    last_field=int(last_field or 0),
+                    last_byte=int(last_byte or 0),
+                    flags=own + more,
+                )
+            )
         else:
             raise SpecError(f"{name}: found {options!r}, allowed: -kFIELD[.BYTE][,FIELD[.BYTE]], each with n or r")
     if options and not parts:
@@ -98,7 +109,10 @@ class Shuffling(msgspec.Struct, frozen=True):
         encoded = []
         for part in self.compared:
             starts, ends, is_present = part.locate(data, offsets, self.separator)
-            encode = _encode_numbers if "n" in part.flags else _encode_texts
+            if "n" in part.flags:
+                encode = _encode_numbers
+            else:
+                encode = _encode_texts
             column = joined(cells(is_present.astype(np.uint8)), encode(spans(data, starts, ends)))
             encoded.append(_inverted(column, np.ones(len(keys), bool)) if "r" in part.flags else column)
         return joined(*encoded, _encode_texts(keys), cells(self._hashes(keys).astype(">u4")))
@@ -112,7 +126,8 @@ class Shuffling(msgspec.Struct, frozen=True):
             data, offsets = contents(keys)
             if (data > 127).any():
                 data, offsets = contents(_recoded(keys, "utf-16-le"))
-                data, offsets = data.view("<u2"), offsets // 2
+                data = data.view("<u2")
+                offsets = offsets // 2
             hashes = _extend_hashes(np.zeros(len(keys), np.uint32), data, offsets[:-1], offsets[1:])
         else:
             data, offsets = contents(keys if _is_utf8(keys) else _recoded(keys, "utf-8"))

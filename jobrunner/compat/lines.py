@@ -29,11 +29,13 @@ class Combined(bytes):
 
 def whole_lines(pieces: Iterable[bytes], line_bytes_max: int) -> Iterator[bytes]:
     """Regroup arbitrary bytes into blocks, terminating the last line if necessary. Raises TaskError."""
-    held, held_bytes = list[bytes](), 0
+    held = list[bytes]()
+    held_bytes = 0
     for piece in pieces:
         if cut := piece.rfind(b"\n") + 1:
             yield b"".join([*held, piece[:cut]])
-            held, held_bytes = [], 0
+            held = []
+            held_bytes = 0
         if cut < len(piece):
             held.append(piece[cut:])
             held_bytes += len(piece) - cut
@@ -48,24 +50,31 @@ def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
 
     The result depends only on the lines and not on how a pipe delivered them, so all attempts of a task agree.
     """
-    held, held_bytes = list[bytes](), 0
+    held = list[bytes]()
+    held_bytes = 0
     for block in blocks:
         start = 0
         while held_bytes + len(block) - start >= size:
             end = block.index(b"\n", start + size - held_bytes - 1) + 1
-            whole, held, held_bytes, start = b"".join([*held, block[start:end]]), [], 0, end
+            whole = b"".join([*held, block[start:end]])
+            held = []
+            held_bytes = 0
+            start = end
             yield whole
         if start < len(block):
             held.append(block[start:])
             held_bytes += len(block) - start
     if held:
-        whole, held = b"".join(held), []
+        whole = b"".join(held)
+        held = []
         yield whole
 
 
 def with_newlines(block: bytes) -> bytes:
     """Replace \\r\\n and a lone \\r, both of which end a line in Hadoop, with \\n."""
-    return block.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in block else block
+    if b"\r" in block:
+        return block.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    return block
 
 
 def column_of(data: Any, offsets: Any) -> Any:
@@ -109,7 +118,8 @@ def trailing_numbers(column: Any) -> Any:
 def spans(data: Any, starts: Any, ends: Any) -> Any:
     """Return the column whose row i is data[starts[i]:ends[i]]. The spans must be in order, and must not overlap."""
     cuts = np.empty(2 * len(starts), np.int32)
-    cuts[0::2], cuts[1::2] = starts, ends
+    cuts[0::2] = starts
+    cuts[1::2] = ends
     return column_of(data, cuts).take(arrow.number_column(np.arange(0, len(cuts), 2, dtype=np.int32)))
 
 
@@ -155,7 +165,8 @@ class Fields(msgspec.Struct, frozen=True):
     def split(self, lines: Any) -> tuple[Any, Any]:
         """Return the keys and the values of a column of lines."""
         data, offsets = contents(lines)
-        starts, ends = offsets[:-1], offsets[1:] - 1
+        starts = offsets[:-1]
+        ends = offsets[1:] - 1
         cuts, _ = find_separator(data, self.separator, starts, ends, self.count)
         return spans(data, starts, cuts), spans(data, np.minimum(cuts + len(self.separator), ends), ends)
 

@@ -26,7 +26,8 @@ Groups = Iterator[tuple[str, list[int]]]
 _STEP_PAIRS = 1 << 10  # Sizes are estimated after this many pairs.
 _COLUMN_BYTES = 1 << 19  # Keys are counted in columns that fit in the CPU cache.
 _DECODED_ROWS = 1 << 12
-_GROUP_BYTES, _VALUE_BYTES = 200, 12
+_GROUP_BYTES = 200
+_VALUE_BYTES = 12
 
 
 class Grouper:
@@ -35,12 +36,14 @@ class Grouper:
     def __init__(self, pairs: Iterator[Any], bytes_max: int, printed: Sized) -> None:
         self.rest = pairs
         self.is_done = False
-        self._bytes_max, self._printed = bytes_max, printed
+        self._bytes_max = bytes_max
+        self._printed = printed
         self._has_only_ones = True
 
     def take(self) -> Groups | None:
         """Run the mapper for about `bytes_max`. Return its groups in the order of their keys, or None for no pairs."""
-        groups, size = defaultdict[str, list[int]](list), 0
+        groups = defaultdict[str, list[int]](list)
+        size = 0
         if self._has_only_ones and (counts := self._count_ones()) is not None:
             size = rows_bytes(counts) + len(counts) * _GROUP_BYTES
             if self._has_only_ones or self.is_done or size >= self._bytes_max:
@@ -49,11 +52,16 @@ class Grouper:
             size += sum(map(len, groups.values())) * _VALUE_BYTES
         while size < self._bytes_max and not self.is_done:
             size += self._add_values(groups)
-        return ((key, groups.pop(key)) for key in sorted(groups)) if groups else None
+        if not groups:
+            return None
+        return ((key, groups.pop(key)) for key in sorted(groups))
 
     def _count_ones(self) -> Any:
         """Return sorted rows of a key and how often it came with the value 1, or None if there are none."""
-        counter, keys, rows, size = CountedKeys(self._bytes_max // 32), KeyBuffer(0), list[Any](), 0
+        counter = CountedKeys(self._bytes_max // 32)
+        keys = KeyBuffer(0)
+        rows = list[Any]()
+        size = 0
         while size < self._bytes_max and self._has_only_ones and not self.is_done:
             if some := self._read_ones():
                 keys.add(some, are_strings=True)
@@ -71,7 +79,8 @@ class Grouper:
         keys, one, type_, str_ = list[str](), 1, type, str  # Locals are faster than built-ins.
         for key, value in islice(self.rest, _STEP_PAIRS):
             if value is not one or type_(key) is not str_:
-                self.rest, self._has_only_ones = chain([(key, value)], self.rest), False
+                self.rest = chain([(key, value)], self.rest)
+                self._has_only_ones = False
                 return keys
             keys.append(key)
         self.is_done = len(keys) < _STEP_PAIRS or bool(self._printed)
@@ -79,10 +88,12 @@ class Grouper:
 
     def _add_values(self, groups: dict[str, list[int]]) -> int:
         """Add the next pairs to `groups`, and return their estimated size."""
-        key, count = None, len(groups)
+        key = None
+        count = len(groups)
         for key, value in islice(self.rest, _STEP_PAIRS):
             if type(value) is not int or type(key) is not str:
-                self.rest, self.is_done = chain([(key, value)], self.rest), True
+                self.rest = chain([(key, value)], self.rest)
+                self.is_done = True
                 return 0
             groups[key].append(value)
         self.is_done = key is None or bool(self._printed)

@@ -97,7 +97,8 @@ def mrjob_job(target: str, arguments: Sequence[str], files: SideFiles, *, output
 def _read_script(target: str) -> Script:
     source, _, job_class = target.rpartition(":")
     if os.path.exists(target) or not (source and job_class.isidentifier()):
-        source, job_class = target, ""
+        source = target
+        job_class = ""
     if not os.path.exists(source) and not source.endswith(".py") and os.sep not in source:
         with contextlib.suppress(ImportError, ValueError):
             source = getattr(find_spec(source), "origin", None) or source
@@ -119,7 +120,9 @@ def _script_errors(script: Script) -> Iterator[None]:
         frames = error.__traceback__
         while frames is not None and frames.tb_frame.f_code.co_filename != script.path:
             frames = frames.tb_next
-        trace = "".join(traceback.format_exception(type(error), error, frames)) if frames else ""
+        trace = ""
+        if frames:
+            trace = "".join(traceback.format_exception(type(error), error, frames))
         raise SpecError(f"SCRIPT: {script.path}: {type(error).__name__}: {error}", traceback=trace) from error
 
 
@@ -149,7 +152,9 @@ class _Translation:
     """Converts the steps of a job to Hadoop steps, as mrjob's `hadoop` runner does."""
 
     def __init__(self, script: Script, job: Any, runner: _Runner, files: SideFiles) -> None:
-        self._script, self._job, self._runner = script, job, runner
+        self._script = script
+        self._job = job
+        self._runner = runner
         given = [name for name, value in runner._opts.items() if value and value != runner._default_opts().get(name)]
         for name in _REFUSED.keys() & given:
             raise SpecError(f"the mrjob option {name} is not supported, and could change the result; {_REFUSED[name]}")
@@ -170,7 +175,8 @@ class _Translation:
 
     def _add_files(self, files: SideFiles) -> tuple[str, ...]:
         """Ship the job's files, the script and its local modules. Return the names to put on sys.path."""
-        script, directory = self._script, self._runner._working_dir_mgr
+        script = self._script
+        directory = self._runner._working_dir_mgr
         files.add("SCRIPT", script.path)
         for kind in ("file", "archive"):
             for name, path in directory.name_to_path(kind).items():
@@ -187,8 +193,10 @@ class _Translation:
 
     def step(self, number: int) -> HadoopStep:
         """Return a step, counting from 0. Raises SpecError."""
-        description, jobconf = self._runner._get_step(number), self._runner._jobconf_for_step(number)
-        partitioner, defaults = self._partitioner, {}
+        description = self._runner._get_step(number)
+        jobconf = self._runner._jobconf_for_step(number)
+        partitioner = self._partitioner
+        defaults = {}
         if self._job.sort_values() and {"reducer", "combiner"} & description.keys():
             defaults["stream.num.map.output.key.fields"] = _ALL_FIELDS
             if not self._job.partitioner():
@@ -222,11 +230,11 @@ class _Translation:
         if command := description[role].get("command"):
             return (Program(f"{role}_cmd", tuple(shlex.split(command)), splits_at_cr=False),)
         function = Function(
-            self._script,
-            number,
-            role,
-            tuple(self._runner._mr_job_extra_args()),
-            self._imports,
+            script=self._script,
+            step=number,
+            role=role,
+            arguments=tuple(self._runner._mr_job_extra_args()),
+            imports=self._imports,
             is_raw=role == "mapper" and "input_manifest" in description,
             decompresses=self._runner.alias != "inline",
             **options,

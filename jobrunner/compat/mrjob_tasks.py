@@ -144,7 +144,9 @@ class Function(msgspec.Struct, frozen=True):
         while not grouper.is_done:
             with run.redirected():
                 groups = grouper.take()
-            combiner = _Run(self.combiner, workspace) if groups and self.combiner else None
+            combiner = None
+            if groups and self.combiner:
+                combiner = _Run(self.combiner, workspace)
             if groups and combiner and combiner.groups_by_first_field:
                 results = combiner.call(combiner.watch((key, iter(values)) for key, values in groups))
                 yield from map(Combined, combiner.encoded(results))
@@ -173,7 +175,9 @@ class Function(msgspec.Struct, frozen=True):
 
     def _local_file(self, url: str, workspace: Workspace) -> str:
         stem, extension = os.path.splitext(name := os.path.basename(url))
-        decompress = _DECOMPRESSORS.get(extension) if self.decompresses else None
+        decompress = None
+        if self.decompresses:
+            decompress = _DECOMPRESSORS.get(extension)
         if os.path.isabs(url) and not decompress:
             return url
         path = os.path.join(workspace.temporary, stem if decompress else name)
@@ -189,15 +193,19 @@ class _Run:
     """One run of a Function, with its own instance of the job."""
 
     def __init__(self, function: Function, workspace: Workspace) -> None:
-        self._role, self._step, self._task = function.role, function.step, workspace.task
-        self._stdout, self._stderr = _Lines(), workspace.reporter()
+        self._role = function.role
+        self._step = function.step
+        self._task = workspace.task
+        self._stdout = _Lines()
+        self._stderr = workspace.reporter()
         self.printed = self._stdout.pieces
         self._streams = _text_stream(self._stdout, "strict"), _text_stream(self._stderr, "backslashreplace")
         with self.redirected():
             self._job = function.new_job(workspace)
             self._job.sandbox(_NoInput(), self._stdout, self._stderr)
             read, write = self._job.pick_protocols(self._step, self._role)
-        self._read, self._write = _faster_read(read), _faster_write(write)
+        self._read = _faster_read(read)
+        self._write = _faster_write(write)
         self._is_read_pure = _is_pure(read)
         self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
         is_own = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
@@ -233,7 +241,11 @@ class _Run:
         return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would end at a StopIteration.
 
     def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[Any, Iterator[Any]]]:
-        decode, value_of = _Decoded(self._read).__getitem__ if self._is_read_pure else self._read, itemgetter(1)
+        if self._is_read_pure:
+            decode = _Decoded(self._read).__getitem__
+        else:
+            decode = self._read
+        value_of = itemgetter(1)
         for _, lines in groups:
             key, first = decode(next(lines))
             yield key, chain((first,), map(value_of, map(decode, lines)))
@@ -271,7 +283,9 @@ class _Run:
         return whole_lines(self._pieces(pairs), self._task.plan.input.line_bytes_max)
 
     def _pieces(self, pairs: Iterator[Any]) -> Iterator[bytes]:
-        pieces, write, count = self.printed, self._write, 1
+        pieces = self.printed
+        write = self._write
+        count = 1
         key = None
         while key is not _NO_KEY:
             key = _NO_KEY
@@ -281,7 +295,10 @@ class _Run:
             block = b"".join(pieces)
             pieces.clear()
             yield block
-            count = min(2 * count, _PAIRS_MAX) if len(block) < BLOCK_BYTES else count // 2 or 1
+            if len(block) < BLOCK_BYTES:
+                count = min(2 * count, _PAIRS_MAX)
+            else:
+                count = count // 2 or 1
         self._stderr.finish()
 
 
@@ -364,7 +381,8 @@ def _faster_read(read: Read) -> Read:
 def _faster_write(write: Write) -> Write:
     if not _is_standard_json(write):
         return write
-    quote, join = json.encoder.encode_basestring_ascii, "".join
+    quote = json.encoder.encode_basestring_ascii
+    join = "".join
     try:
         make = cast(Any, json.encoder).c_make_encoder
         encode = make(None, json.JSONEncoder().default, quote, None, ": ", ", ", False, False, True)
@@ -373,7 +391,10 @@ def _faster_write(write: Write) -> Write:
 
     def write_json(key: Any, value: Any) -> bytes:
         try:
-            first = quote(key) if type(key) is str else join(encode(key, 0))
+            if type(key) is str:
+                first = quote(key)
+            else:
+                first = join(encode(key, 0))
             return f"{first}\t{value if type(value) is int else join(encode(value, 0))}".encode()
         except Exception:
             pass

@@ -59,14 +59,17 @@ class Program(msgspec.Struct, frozen=True):
         run = _Run(self, workspace)
         workspace.callback(run.stop)
         output = whole_lines(run.communicate(blocks), workspace.task.plan.input.line_bytes_max)
-        return map(with_newlines, output) if self.splits_at_cr else output
+        if self.splits_at_cr:
+            return map(with_newlines, output)
+        return output
 
 
 class _Run:
     """One process of a Program."""
 
     def __init__(self, program: Program, workspace: Workspace) -> None:
-        self._program, self._workspace = program, workspace
+        self._program = program
+        self._workspace = workspace
         self._stderr = workspace.reporter()
         self._timeout_s = workspace.task.plan.attempt.timeout_ms / 1000
         self._process = self._start()
@@ -81,7 +84,8 @@ class _Run:
         self._capacity = min(portable.enlarge_pipe(pipe.fileno()) for pipe in pipes)
 
     def _start(self) -> "subprocess.Popen[bytes]":
-        workspace, (name, *arguments) = self._workspace, self._program.arguments
+        workspace = self._workspace
+        (name, *arguments) = self._program.arguments
         environment = {**os.environ, "PWD": workspace.directory, "TMPDIR": workspace.temporary, **workspace.environment}
         workspace.make_executable(name)
         path = os.path.join(workspace.directory, name)
@@ -90,7 +94,8 @@ class _Run:
             path = next(filter(None, searched), path)
 
         def start(*command: str) -> "subprocess.Popen[bytes]":
-            pipe, hook = subprocess.PIPE, portable.parent_death_hook()
+            pipe = subprocess.PIPE
+            hook = portable.parent_death_hook()
             return subprocess.Popen(
                 command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe, cwd=workspace.directory, env=environment,
                 process_group=0, preexec_fn=hook,  # noqa: PLW1509 - the hook takes no locks
@@ -118,7 +123,8 @@ class _Run:
 
     def communicate(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
         """Feed `blocks` to the program and yield its output as it arrives. Raises ProgramFailed."""
-        unsent, idle_s = memoryview(b""), 0.0
+        unsent = memoryview(b"")
+        idle_s = 0.0
         while self._selector.get_map() or not self._has_ended():
             if not unsent and not self._stdin.closed:
                 unsent = memoryview(next(blocks, b""))
@@ -126,7 +132,10 @@ class _Run:
                     self._close(self._stdin)
             started = time.monotonic()
             ready = self._wait()
-            idle_s = 0.0 if ready else idle_s + time.monotonic() - started
+            if ready:
+                idle_s = 0.0
+            else:
+                idle_s = idle_s + time.monotonic() - started
             moved = 0
             for pipe in ready:
                 if pipe is self._stdin:
@@ -188,7 +197,8 @@ class _Run:
                 setting = "mapreduce.task.timeout, attempt.timeout_ms"
                 raise self._failure(f"hangs: it has not read or written for {self._timeout_s:g} s ({setting})")
             return
-        self._exited_at, self._rounds = self._exited_at or time.monotonic(), self._rounds + 1
+        self._exited_at = self._exited_at or time.monotonic()
+        self._rounds = self._rounds + 1
         is_late = time.monotonic() - self._exited_at > min(_CHILDREN_S, self._timeout_s)
         if is_late and self._rounds > _DRAIN_ROUNDS and (self._selector.get_map() or not self._has_ended()):
             self._check_status()

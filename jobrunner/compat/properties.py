@@ -94,7 +94,9 @@ class Properties:
             def replace(match: re.Match[str]) -> str:
                 inner = _NEW_NAMES.get(match[1], match[1])
                 is_known = inner in given and inner not in (name, *outer) and len(outer) < _NESTING_MAX
-                return expand(inner, (name, *outer)) if is_known else match[0]
+                if is_known:
+                    return expand(inner, (name, *outer))
+                return match[0]
 
             return _REFERENCE.sub(replace, given[name])
 

@@ -46,7 +46,9 @@ def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
     """Return the allowed class that `name` denotes, by default the first. Raises SpecError."""
     if name and class_name(name) not in allowed:
         raise SpecError(f"{option}: found {name!r}, allowed: {', '.join(allowed)}; jobrunner runs no Java classes")
-    return class_name(name) if name else allowed[0]
+    if name:
+        return class_name(name)
+    return allowed[0]
 
 
 def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
@@ -69,7 +71,9 @@ def input_format(kind: str, properties: Properties, *, separator: bytes | None, 
 def mapper_separator(kind: str, properties: Properties) -> bytes | None:
     """Return what separates key and value in a mapper's input, or None if it reads only values."""
     ignores_key = properties.flag("stream.map.input.ignoreKey", kind == "TextInputFormat")
-    return None if ignores_key else properties.separator("stream.map.input.field.separator")
+    if ignores_key:
+        return None
+    return properties.separator("stream.map.input.field.separator")
 
 
 class SequenceParts(SequenceFile, frozen=True):
@@ -106,9 +110,19 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
 
     def pipelines(self, files: tuple[str, ...], reduces: str, *, is_last: bool) -> tuple[Pipeline, Pipeline | None]:
         """Return the map function and the reduce function. `reduces` names the reduce stage. Raises SpecError."""
-        setup = TaskSetup(files, self.properties.values, self.variables, reduces, self.file_scheme)
-        filters, fields = self.mapper.filters, self._fields("map", self.mapper)
-        shuffling = self._shuffling() if self.combiner or self.reducer else Shuffling()
+        setup = TaskSetup(
+            files=files,
+            properties=self.properties.values,
+            variables=self.variables,
+            reduces=reduces,
+            file_scheme=self.file_scheme,
+        )
+        filters = self.mapper.filters
+        fields = self._fields("map", self.mapper)
+        if self.combiner or self.reducer:
+            shuffling = self._shuffling()
+        else:
+            shuffling = Shuffling()
         if self.combiner:
             filters += (Combiner(Shuffle(fields, self._reducer_separator(Stage()), shuffling), self.combiner),)
             fields = self._combined_fields(fields)
@@ -130,12 +144,16 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         if self.keeps_lines:
             return mapped
         reduced = self._fields("reduce", Stage())
-        return mapped if mapped.separator == reduced.separator and mapped.count > reduced.count else reduced
+        if mapped.separator == reduced.separator and mapped.count > reduced.count:
+            return mapped
+        return reduced
 
     def _reducer_separator(self, reducer: Stage) -> bytes | None:
         if not reducer.is_text:
             return INTERNAL_FIELDS.separator
-        return None if self.keeps_lines else self.properties.separator("stream.reduce.input.field.separator")
+        if self.keeps_lines:
+            return None
+        return self.properties.separator("stream.reduce.input.field.separator")
 
     def _sink(self, fields: Fields, *, is_last: bool) -> Any:
         if not is_last:
@@ -152,7 +170,9 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         def parts(name: str) -> tuple[KeyPart, ...]:
             return parse_key_parts(name, properties.text(name))
 
-        name, compared, hashed = "mapreduce.job.output.key.comparator.class", tuple[KeyPart, ...](), None
+        name = "mapreduce.job.output.key.comparator.class"
+        compared = tuple[KeyPart, ...]()
+        hashed = None
         if choose_class(name, properties.text(name), ("Text$Comparator", "KeyFieldBasedComparator")).startswith("Key"):
             compared = parts("mapreduce.partition.keycomparator.options")
         if self.partitioner == "KeyFieldBasedPartitioner":
@@ -206,7 +226,9 @@ def build_job(
     steps: Sequence[HadoopStep], urls: Sequence[str], format: FileInputFormat, files: SideFiles, *, name: str
 ) -> tuple[Job, list[str]]:
     """Return the job that runs the steps in order, and the properties that it ignores. Raises SpecError."""
-    graph, last, ignored = GraphBuilder(), "", list[str]()
+    graph = GraphBuilder()
+    last = ""
+    ignored = list[str]()
     for number, step in enumerate(steps, 1):
         prefix = f"{number}-" if len(steps) > 1 else ""
         reduces = f"{prefix}reduce" if step.reducer else ""
@@ -248,7 +270,10 @@ def _settings(steps: Sequence[Properties]) -> dict[str, Any]:
     sides = [(step, side) for step in steps for side in ("map", "reduce")]
     timeouts = [step.integer("mapreduce.task.timeout", -1, least=0) for step in steps]
     if max(timeouts) >= 0:
-        settings["attempt.timeout_ms"] = _NEVER_MS if 0 in timeouts else min(_NEVER_MS, max(100, *timeouts))
+        if 0 in timeouts:
+            settings["attempt.timeout_ms"] = _NEVER_MS
+        else:
+            settings["attempt.timeout_ms"] = min(_NEVER_MS, max(100, *timeouts))
     if attempts := max(step.integer(f"mapreduce.{side}.maxattempts", 0) for step, side in sides):
         settings["attempt.failures_max"] = attempts
     if False in [step.flag(f"mapreduce.{side}.speculative", True) for step, side in sides]:

@@ -38,8 +38,11 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     ignored = [f"-{name}" for name in (*IGNORED, *IGNORED_FLAGS) if name in line.values]
 
     reducers = properties.integer("mapreduce.job.reduces", 1, least=0)
-    reducer = commands.stage("reducer") if reducers and line.one("reducer") != "NONE" else None
-    mapper, combiner = commands.stage("mapper"), Stage()
+    reducer = None
+    if reducers and line.one("reducer") != "NONE":
+        reducer = commands.stage("reducer")
+    mapper = commands.stage("mapper")
+    combiner = Stage()
     if reducer is not None and aggregate not in reducer.filters:
         combiner = commands.stage("combiner")
     elif line.one("combiner"):
@@ -83,12 +86,16 @@ def _add_files(line: CommandLine, files: SideFiles) -> None:
     for option in ("file", "files", "cacheFile", "archives", "cacheArchive"):
         for value in line.all(option):
             for item in [value] if option == "file" else filter(None, value.split(",")):
-                url, _, name = (item, "", "") if os.path.exists(item) else item.partition("#")
+                if os.path.exists(item):
+                    url, _, name = (item, "", "")
+                else:
+                    url, _, name = item.partition("#")
                 files.add(f"-{option}", plain_path(url), name, is_archive="rchive" in option)
 
 
 def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
-    properties, mapper = step.properties, step.mapper
+    properties = step.properties
+    mapper = step.mapper
     kind = choose_class("-inputformat", line.one("inputformat"), steps.INPUT_FORMATS)
     if mapper.is_text:
         return steps.input_format(kind, properties, separator=steps.mapper_separator(kind, properties))
@@ -106,12 +113,18 @@ class _Commands:
     """Converts the values of -mapper, -combiner and -reducer to filters."""
 
     def __init__(self, line: CommandLine, properties: Properties, files: SideFiles, *, runs_here: bool) -> None:
-        self._line, self._properties, self._files, self._runs_here = line, properties, files, runs_here
+        self._line = line
+        self._properties = properties
+        self._files = files
+        self._runs_here = runs_here
 
     def stage(self, role: str) -> Stage:
         """Return the stage for "mapper", "combiner" or "reducer". Raises SpecError."""
-        command, properties = self._line.one(role), self._properties
-        identity = "IdentityMapper" if role == "mapper" else "IdentityReducer"
+        command = self._line.one(role)
+        properties = self._properties
+        identity = "IdentityReducer"
+        if role == "mapper":
+            identity = "IdentityMapper"
         if command is None or class_name(command) == identity:
             return Stage(is_text=False)
         if role == "reducer" and (command.lower() == "aggregate" or class_name(command) == "ValueAggregatorReducer"):
@@ -132,7 +145,8 @@ class _Commands:
         if operators := _SHELL_WORDS.intersection(command.split()).intersection(words):
             hint = "as in Hadoop, no shell runs the command; for one, write sh -c '...'"
             logger.warning("-%s: %s is passed to %s as an argument: %s", role, min(operators), words[0], hint)
-        program, shipped = words[0], self._files
+        program = words[0]
+        shipped = self._files
         for name, path in shipped.files.items():
             if "/" in program and os.path.realpath(program) == os.path.realpath(path):
                 program = name

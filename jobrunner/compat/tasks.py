@@ -60,13 +60,15 @@ class Shuffle(msgspec.Struct, frozen=True):
     def group(self, block: bytes) -> tuple[Any, Any]:
         """Return the distinct shuffle keys of a block, and for each a value with its lines in their order."""
         encoded = split_lines(block).dictionary_encode()  # Map output is repetitive, so parse distinct lines only.
-        lines, line_numbers = encoded.dictionary, arrow.numbers_of(encoded.indices)
+        lines = encoded.dictionary
+        line_numbers = arrow.numbers_of(encoded.indices)
         keys, values = self.fields.split(lines)
         if self.separator is not None:
             lines = joined(keys, self.separator, values, b"\n")
         keys = keys.dictionary_encode()
         if len(keys.dictionary) == len(lines):
-            blocks, repeats = lines, np.bincount(line_numbers)
+            blocks = lines
+            repeats = np.bincount(line_numbers)
         else:
             key_numbers = arrow.numbers_of(keys.indices)[line_numbers]
             packed = key_numbers.astype(np.int64) << 32 | np.arange(len(key_numbers))  # Faster than a stable argsort.
@@ -80,7 +82,8 @@ class Shuffle(msgspec.Struct, frozen=True):
 def _expanded(values: Any) -> Iterator[bytes]:
     """Yield the lines in a column of shuffle values, in blocks of limited size."""
     data, offsets = contents(values)
-    blocks, repeats = spans(data, offsets[:-1], offsets[1:] - 4), trailing_numbers(values).astype(np.int64)
+    blocks = spans(data, offsets[:-1], offsets[1:] - 4)
+    repeats = trailing_numbers(values).astype(np.int64)
     totals = np.cumsum((np.diff(offsets) - 4) * repeats)
     ends = np.flatnonzero(np.diff(totals // BLOCK_BYTES)) + 1
     for start, end in pairwise([0, *ends.tolist(), len(values)]):

@@ -66,7 +66,9 @@ class Workspace(contextlib.ExitStack):
         plan = self.task.plan
         file = plan.inputs[plan.splits[plan.split_of(self.task.attempt_id)][0].file]
         url: str = file.link or file.url
-        return local_path(url) if is_local(url) else url
+        if is_local(url):
+            return local_path(url)
+        return url
 
     def make_executable(self, path: str) -> None:
         """Allow a shipped file to be executed, as Hadoop does. Any other path is left alone."""
@@ -89,7 +91,9 @@ class Workspace(contextlib.ExitStack):
         return Reporter(self.task, prefix, self._log.write)
 
     def _task_properties(self) -> dict[str, str]:
-        task, plan, reduces = self.task, self.task.plan, self._setup.reduces
+        task = self.task
+        plan = self.task.plan
+        reduces = self._setup.reduces
         is_map = task.stage != reduces
         step = plan.stage(task.stage).step
         # Programs parse these ids, so they have Hadoop's form.
@@ -117,14 +121,18 @@ class Workspace(contextlib.ExitStack):
 
     def _uri(self, url: str) -> str:
         path = url.removeprefix("file://")
-        return url if "://" in path else self._setup.file_scheme + path
+        if "://" in path:
+            return url
+        return self._setup.file_scheme + path
 
 
 class Reporter(io.RawIOBase):
     """A filter's stderr. It applies `reporter:` lines, and passes all others to the attempt's log."""
 
     def __init__(self, task: Task, prefix: str, log: Callable[[str], object]) -> None:
-        self._task, self._prefix, self._log = task, prefix, log
+        self._task = task
+        self._prefix = prefix
+        self._log = log
         self._partial = b""
         self._tail = self._status = ""
 
@@ -146,13 +154,16 @@ class Reporter(io.RawIOBase):
     def finish(self) -> None:
         """Handle an unterminated last line."""
         if self._partial:
-            line, self._partial = self._partial, b""
+            line = self._partial
+            self._partial = b""
             self._handle(line.decode("utf-8", "backslashreplace"))
 
     def summary(self) -> str:
         """Describe the end of the stream, for a failure message."""
         self.finish()
-        status = f"its last status was {self._status!r:.100}; " if self._status else ""
+        status = ""
+        if self._status:
+            status = f"its last status was {self._status!r:.100}; "
         return status + (f"its stderr ends with: {self._tail.strip()}" if self._tail.strip() else "its stderr is empty")
 
     def _handle(self, line: str) -> None:

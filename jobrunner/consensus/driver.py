@@ -77,7 +77,8 @@ class PendingProposals:
 
     def append_all(self) -> None:
         """Append the queued proposals to the log, failing those that the engine rejects."""
-        queued, self.queued = self.queued, []
+        queued = self.queued
+        self.queued = []
         for data, on_result in queued:
             try:
                 proposal = self._engine.propose(data)
@@ -106,7 +107,8 @@ class PendingProposals:
 
     def fail_all(self, reason: JobrunnerError) -> None:
         """Fail all proposals on shutdown."""
-        queued, self.queued = self.queued, []
+        queued = self.queued
+        self.queued = []
         for _, on_result in queued:
             on_result(reason)
         for index in list(self.in_log):
@@ -131,7 +133,8 @@ class PendingReads:
         self._queued.append(future)
 
     def begin_all(self) -> None:
-        queued, self._queued = self._queued, []
+        queued = self._queued
+        self._queued = []
         if not queued:
             return
         try:
@@ -409,7 +412,10 @@ class Driver:
         self._engine.report_unreachable(member)
 
     def usage(self) -> ConsensusUsage:
-        sync_times = self._writer.sync_times if self._writer is not None else DurationCounts()
+        if self._writer is not None:
+            sync_times = self._writer.sync_times
+        else:
+            sync_times = DurationCounts()
         return ConsensusUsage(self._engine.elections, self._store.log_bytes, sync_times)
 
     def status(self) -> ConsensusStatus:
@@ -438,7 +444,8 @@ class Driver:
 
         The most frequent message does not: the last follower's acknowledgement of entries that are already committed.
         """
-        engine, role = self._engine, self._engine.role
+        engine = self._engine
+        role = self._engine.role
         if not isinstance(message, AppendReply) or message.rejected or not isinstance(role, Leader):
             return True
         complete = sender in role.progress and role.progress[sender].match == engine.log.last_index
@@ -502,12 +509,15 @@ class Driver:
         data = b""
         for send in sends:
             if send.message != message:  # Up-to-date followers get the same message, so encode it once.
-                message, data = send.message, encode_message(send.message)
+                message = send.message
+                data = encode_message(send.message)
             self._transport.send(send.to, data, send.bulk)
 
     def _apply_page(self) -> bool:
         """Apply committed entries for one time slice. Return whether a proposal completed."""
-        engine, waiting, completed = self._engine, self._proposals.in_log, False
+        engine = self._engine
+        waiting = self._proposals.in_log
+        completed = False
         first = engine.applied_index + 1
         if first > engine.commit_index or engine.installing:
             return completed
@@ -533,7 +543,9 @@ class Driver:
 
     def _begin_snapshot(self) -> None:
         """Take a snapshot if one is due, and write it in a background thread."""
-        engine, settings, last = self._engine, self._settings, self._engine.snapshot
+        engine = self._engine
+        settings = self._settings
+        last = self._engine.snapshot
         bytes_min = max(settings.snapshot_bytes, last.size // 2 if last else 0)  # Snapshot a large state less often.
         if self._applied_bytes < bytes_min and self._applied_entries < settings.snapshot_entries:
             return
@@ -573,13 +585,15 @@ class Driver:
         self._reads.check_leadership()
         if isinstance(engine.role, Leader):
             if self._leading_term != engine.term and engine.applied_index >= engine.role.noop_index:
-                self._leading_term, self._reported_leader = engine.term, None
+                self._leading_term = engine.term
+                self._reported_leader = None
                 logger.info("leading epoch %d", engine.term)
                 self._machine.leading(engine.term)
             return
         now = (engine.term, engine.leader)
         if self._leading_term or now != self._reported_leader:
-            self._leading_term, self._reported_leader = 0, now
+            self._leading_term = 0
+            self._reported_leader = now
             logger.info("epoch %d, leader %s", engine.term, engine.leader)
             self._machine.following(engine.term, engine.leader)
 
@@ -587,7 +601,10 @@ class Driver:
         if self._on_members is None:
             return
         engine = self._engine
-        leaving = tuple(engine.role.leaving) if isinstance(engine.role, Leader) else ()
+        if isinstance(engine.role, Leader):
+            leaving = tuple(engine.role.leaving)
+        else:
+            leaving = ()
         now = (engine.membership, engine.membership.index <= engine.commit_index, leaving)
         if now != self._reported_members:
             self._reported_members = now
@@ -630,7 +647,9 @@ class Driver:
 
     def _save(self, save: Save, after: tuple[Send, ...], *, apply_follows: bool = False) -> None:
         """Make `save` durable, then send `after`. Set `apply_follows` if the caller applies committed entries next."""
-        engine, role, writer = self._engine, self._engine.role, self._writer
+        engine = self._engine
+        role = self._engine.role
+        writer = self._writer
         assert writer is not None
 
         def make_durable() -> None:

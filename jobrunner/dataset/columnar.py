@@ -42,7 +42,9 @@ class ColumnarProject(Operator, frozen=True):
 
     @property
     def functions(self) -> tuple[Any, ...]:
-        return self.join.functions if self.join else ()
+        if not self.join:
+            return ()
+        return self.join.functions
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
         return chain.from_iterable(self._parts(items))
@@ -130,15 +132,18 @@ class _Batch:
     """
 
     def __init__(self, operator: ColumnarProject, table: JoinTable | None) -> None:
-        self._aggregation, self._key = operator.aggregation, operator.project.key
+        self._aggregation = operator.aggregation
+        self._key = operator.project.key
         self._codes = [_Codes() for _ in self._key.fields]
         self._fields = (*self._key.fields, *self._aggregation.inputs)
         self._converters: list[Callable[[Sequence[Any]], Any]] = [codes.column for codes in self._codes]
         self._converters += [_value_column] * len(self._aggregation.inputs)
-        self._added, self._right = frozenset[Any](), dict[int, Any]()
+        self._added = frozenset[Any]()
+        self._right = dict[int, Any]()
         self._lookup: _Lookup | None = None
         self._on: str | None = None
-        self._right_rows, self._keeps_unmatched = 0, False
+        self._right_rows = 0
+        self._keeps_unmatched = False
         if operator.join is not None and table is not None:
             self._take_right_side(operator.join, table)
         self._left: dict[int, list[Any]] = {at: [] for at in range(len(self._fields)) if at not in self._right}
@@ -153,7 +158,8 @@ class _Batch:
         keys = [key for key in table.keys if key is not None]
         rows = [row for key, row in zip(table.keys, table.records, strict=True) if key is not None]
         self._lookup, self._added, self._right_rows = _Lookup(keys), table.merger.added_names, len(rows)
-        self._on, self._keeps_unmatched = join.spec.left.fields[0], join.spec.how == "left"
+        self._on = join.spec.left.fields[0]
+        self._keeps_unmatched = join.spec.how == "left"
         for at, name in enumerate(self._fields):
             if name in self._added:
                 self._right[at] = self._converters[at]([*map(dict.get, rows, repeat(name)), None])
@@ -164,8 +170,12 @@ class _Batch:
 
     def pairs(self, records: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
         """Yield the pairs for the records up to one that is not plain, or until the groups prove to be small."""
-        read, has_no_clash = itemgetter(*self._names), self._added.isdisjoint if self._added else None
-        rows, rows_max, key_bytes, has_more = 0, _FIRST_BATCH_ROWS, 0, True
+        read = itemgetter(*self._names)
+        has_no_clash = self._added.isdisjoint if self._added else None
+        rows = 0
+        rows_max = _FIRST_BATCH_ROWS
+        key_bytes = 0
+        has_more = True
         while has_more:
             chunk = []
             for record in islice(records, _CHUNK_ROWS):
@@ -184,16 +194,22 @@ class _Batch:
                 rows += len(chunk)
             except _NotPlain:
                 narrow = (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
-                self.rejected[:0], has_more = narrow, False
+                self.rejected[:0] = narrow
+                has_more = False
             task().progress()
             if rows and (rows >= rows_max or key_bytes >= _KEY_BYTES_MAX or not has_more):
                 pairs, pays = self._take()
                 yield from pairs
-                rows, rows_max, key_bytes, has_more = 0, _BATCH_ROWS, 0, has_more and pays
+                rows = 0
+                rows_max = _BATCH_ROWS
+                key_bytes = 0
+                has_more = has_more and pays
 
     def _add(self, columns: dict[Any, Sequence[Any]]) -> int:
         """Add a chunk, or raise _NotPlain and add nothing. Return the size of its join keys."""
-        keys = self._lookup.column(columns[self._on]) if self._lookup else None
+        keys = None
+        if self._lookup:
+            keys = self._lookup.column(columns[self._on])
         converted = [self._converters[at](columns[self._fields[at]]) for at in self._left]
         for chunks, column in zip(self._left.values(), converted, strict=True):
             chunks.append(column)
@@ -207,17 +223,20 @@ class _Batch:
         columns = {at: _concatenated(chunks) for at, chunks in self._left.items()}
         self._left = {at: [] for at in self._left}
         if self._lookup is not None:
-            indexes, self._join_keys = self._lookup.indexes(self._join_keys), []
+            indexes = self._lookup.indexes(self._join_keys)
+            self._join_keys = []
             if not self._keeps_unmatched:
                 matched = np.flatnonzero(indexes < self._right_rows)
-                indexes, columns = indexes[matched], {at: column[matched] for at, column in columns.items()}
+                indexes = indexes[matched]
+                columns = {at: column[matched] for at, column in columns.items()}
             columns |= {at: column[indexes] for at, column in self._right.items()}
         return [columns[at] for at in range(len(self._fields))]
 
     def _take(self) -> tuple[Iterator[tuple[Any, Any]], bool]:
         """Empty the batch. Return its pairs, and whether the groups were large enough for partial results."""
         columns = self._take_joined()
-        codes, values = columns[: len(self._codes)], columns[len(self._codes) :]
+        codes = columns[: len(self._codes)]
+        values = columns[len(self._codes) :]
         if not len(codes[0]):
             return iter(()), True
         order = np.lexsort([column.astype(np.uint16) for column in codes])  # Stable. `_Codes` has at most 2**16 values.
@@ -226,8 +245,10 @@ class _Batch:
             lists = [column.tolist() for column in values]
             inputs = zip(*lists, strict=True) if lists[1:] else lists[0] if lists else repeat(None)
             return zip(self._keys_of(codes), inputs, strict=False), False
-        keys, values = self._keys_of([column[order[starts]] for column in codes]), [column[order] for column in values]
-        gather, groups = self._aggregation.gather_columns, zip(keys, pairwise([*starts, len(order)]), strict=True)
+        keys = self._keys_of([column[order[starts]] for column in codes])
+        values = [column[order] for column in values]
+        gather = self._aggregation.gather_columns
+        groups = zip(keys, pairwise([*starts, len(order)]), strict=True)
         return (
             (key, gather(key, [column[start:end].tolist() for column in values] or [[None] * (end - start)]))
             for key, (start, end) in groups
@@ -235,7 +256,9 @@ class _Batch:
 
     def _keys_of(self, columns: list[Any]) -> Iterator[Any]:
         parts = [map(list(codes).__getitem__, one.tolist()) for codes, one in zip(self._codes, columns, strict=True)]
-        return zip(*parts, strict=True) if self._key.is_tuple else parts[0]
+        if self._key.is_tuple:
+            return zip(*parts, strict=True)
+        return parts[0]
 
 
 def _concatenated(chunks: list[Any]) -> Any:

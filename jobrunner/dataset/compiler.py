@@ -64,7 +64,10 @@ class _Branch(msgspec.Struct, frozen=True):
     broadcasts: tuple[str, ...] = ()
 
     def then(self, operator: Operator, call: Call | None = None) -> "_Branch":
-        calls = self.calls if call is None or call in self.calls[-1:] else (*self.calls, call)
+        if call is None or call in self.calls[-1:]:
+            calls = self.calls
+        else:
+            calls = (*self.calls, call)
         earlier = self.operators
         if isinstance(operator, Project) and earlier and isinstance(earlier[-1], BroadcastJoin):
             earlier = (*earlier[:-1], replace(earlier[-1], wanted=operator.fields_read))
@@ -81,7 +84,9 @@ class _Branch(msgspec.Struct, frozen=True):
         while at and isinstance(self.operators[at - 1], Filter):
             at -= 1
         filters = self.operators[at:]
-        return replace(self, operators=(*self.operators[:at], Filtered(filters))) if filters else self
+        if filters:
+            return replace(self, operators=(*self.operators[:at], Filtered(filters)))
+        return self
 
     def in_columns(self, aggregation: Aggregation) -> "_Branch":
         """Return a branch that ends with `Project`, with a `ColumnarProject` instead if that is possible."""
@@ -92,7 +97,9 @@ class _Branch(msgspec.Struct, frozen=True):
         has_own_values = not any(isinstance(one, Map | FlatMap | MapGroups) for one in earlier)
         if not (project.fields_read and folds and has_own_values):
             return self
-        join = earlier[-1] if earlier and isinstance(earlier[-1], BroadcastJoin) else None
+        join = None
+        if earlier and isinstance(earlier[-1], BroadcastJoin):
+            join = earlier[-1]
         if join and (join.spec.suffix or join.spec.left.is_tuple or not join.spec.left.fields):
             join = None
         operators = (*earlier[: -1 if join else None], ColumnarProject(join, project, aggregation))
@@ -145,9 +152,10 @@ class _Compiler:
     def branches_of(self, root: Node) -> list[_Branch]:
         for number, node in enumerate(self._nodes):
             branches = self._compile(node, number, [self._branches[source] for source in node.inputs])
-            self._branches[node] = (
-                [_loading(self._store(one)) for one in branches] if self._uses[node] > 1 else branches
-            )
+            if self._uses[node] > 1:
+                self._branches[node] = [_loading(self._store(one)) for one in branches]
+            else:
+                self._branches[node] = branches
         return self._branches[root]
 
     def _compile(self, node: Node, number: int, inputs: list[list[_Branch]]) -> list[_Branch]:
@@ -168,7 +176,8 @@ class _Compiler:
             case Limit():
                 return [self._limit(replace(node, before=self._numbered(node.before)), inputs[0])]
         assert isinstance(node, Joined), node
-        spec, (left, right, *_) = self._numbered(node.spec), node.inputs
+        spec = self._numbered(node.spec)
+        (left, right, *_) = node.inputs
         if spec.how != "inner" and spec.right_fields is None:
             spec = replace(spec, right_fields=expected_fields(right))
             inputs[1] = self._side(inputs[1], spec.right_fields)
@@ -195,7 +204,9 @@ class _Compiler:
 
     def _side(self, branches: list[_Branch], fields: tuple[Any, ...] | None) -> list[_Branch]:
         """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""
-        return branches if fields else [branch.with_filters_joined() for branch in self.few(branches)]
+        if fields:
+            return branches
+        return [branch.with_filters_joined() for branch in self.few(branches)]
 
     def _limit(self, node: Limit, branches: list[_Branch]) -> _Branch:
         if node.before is None and len(branches) == 1 and branches[0].has_one_task:
@@ -242,12 +253,16 @@ class _Compiler:
 
     def _store(self, branch: _Branch) -> str:
         """Return a stage whose unpartitioned output has the records of the branch."""
-        return branch.parents[0] if branch.operators == (Load(),) else self.close(branch.then(Store()))
+        if branch.operators == (Load(),):
+            return branch.parents[0]
+        return self.close(branch.then(Store()))
 
     def close(self, branch: _Branch) -> str:
         """Add a branch to the graph as a stage, and return its name."""
         self._stages += 1
-        name, graph, broadcasts = _stage_name(self._stages, branch.calls), self.graph, branch.broadcasts
+        name = _stage_name(self._stages, branch.calls)
+        graph = self.graph
+        broadcasts = branch.broadcasts
         if branch.shuffle is not None:
             graph.reduce(
                 name, Fused(branch.operators, "groups"), *branch.parents, broadcasts=broadcasts, **branch.shuffle
@@ -281,4 +296,6 @@ def _stage_name(number: int, calls: Sequence[Call]) -> str:
         if len(name) <= _NAME_CHARS_MAX:
             return name
     name = name[: _NAME_CHARS_MAX + 1]
-    return name.rpartition("-")[0] if name.count("-") > 1 else name[:-1]
+    if name.count("-") > 1:
+        return name.rpartition("-")[0]
+    return name[:-1]

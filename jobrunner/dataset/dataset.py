@@ -225,7 +225,8 @@ class Dataset(Generic[T]):
         call = called("join", f"on={left}" + (f", right_on={right}" if right != left else "") + f", how={how!r}")
         if left.function is None and right.function is None:  # "id" matches ["id"].
             left, right = (replace(key, is_tuple=len(key.fields) > 1) for key in (left, right))
-        left, right = replace(left, method="join, left side"), replace(right, method="join, right side")
+        left = replace(left, method="join, left side")
+        right = replace(right, method="join, right side")
         inputs = [self._node, other._node]
         if broadcast and suffix and how != "outer":
             inputs.append(Narrow(call, (self._node,), Summarize()))
@@ -234,10 +235,20 @@ class Dataset(Generic[T]):
 
     def distinct(self, key: KeyOf[T] | None = None) -> "Dataset[T]":
         """Keep the first record for each key, or by default one of each set of equal records."""
-        parsed = _whole_record("distinct") if key is None else parse_key("distinct", key)
+        if key is None:
+            parsed = _whole_record("distinct")
+        else:
+            parsed = parse_key("distinct", key)
         call = called("distinct", str(parsed))
         return Dataset(
-            Shuffle(call, (self._node,), ByValue(parsed), FirstOfGroups(), First(), sees_order=key is not None)
+            Shuffle(
+                call=call,
+                inputs=(self._node,),
+                before=ByValue(parsed),
+                after=FirstOfGroups(),
+                combine=First(),
+                sees_order=key is not None,
+            )
         )
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
@@ -245,7 +256,10 @@ class Dataset(Generic[T]):
 
         With a list of fields, `descending` may be a list with the direction of each.
         """
-        parsed = _whole_record("sort") if key is None else parse_key("sort", key)
+        if key is None:
+            parsed = _whole_record("sort")
+        else:
+            parsed = parse_key("sort", key)
         if not isinstance(descending, bool):
             is_list = isinstance(descending, list | tuple) and all(isinstance(one, bool) for one in descending)
             if not (is_list and parsed.is_tuple and len(descending) == len(parsed.fields)):
@@ -268,7 +282,8 @@ class Dataset(Generic[T]):
         The steps that follow run in a single task, up to the next shuffle.
         """
         _check_count("limit", n, least=0)
-        node, call = self._node, called("limit", str(n))
+        node = self._node
+        call = called("limit", str(n))
         if isinstance(node, Shuffle) and isinstance(node.before, ByOrder) and 0 < n <= _TOP_RECORDS_MAX:
             call = replace(node.call, arguments=f"{node.call.arguments}, limit={n}".removeprefix(", "))
             return Dataset(Limit(call, node.inputs, n, replace(node.before, count=n)))
@@ -357,7 +372,8 @@ class GroupedDataset(Generic[T]):
     """The result of `Dataset.groupby`. Within a group, the records are in the order of the dataset."""
 
     def __init__(self, node: Node, key: Key) -> None:
-        self._node, self._key = node, key
+        self._node = node
+        self._key = key
 
     def __repr__(self) -> str:
         return f"<GroupedDataset by {self._key}: call aggregate() or map_groups()>"
@@ -381,14 +397,16 @@ class GroupedDataset(Generic[T]):
                 raise SpecError(f"aggregate: found the name {name!r}, which the key has too, allowed: another name")
         aggregation = Aggregation.of(reducers)
         call = called("aggregate", ", ".join([f"by {self._key}", *(f"{name}={one}" for name, one in reducers.items())]))
-        before, after = (
-            Project(self._key, aggregation.input_key),
-            FinishAggregation(aggregation, key_names, self._key.is_tuple),
-        )
+        before = Project(self._key, aggregation.input_key)
+        after = FinishAggregation(aggregation, key_names, self._key.is_tuple)
         sees_order = not all(
             isinstance(one, Count | Sum | Mean | Distinct) or getattr(one, "field", None) for one in reducers.values()
         )
-        return Dataset(Shuffle(call, (self._node,), before, after, aggregation, sees_order=sees_order))
+        return Dataset(
+            Shuffle(
+                call=call, inputs=(self._node,), before=before, after=after, combine=aggregation, sees_order=sees_order
+            )
+        )
 
     @overload
     def map_groups(self, fn: Callable[[Any, Iterator[T]], Row], sort_by: KeyOf[T] | None = None) -> Dataset[Row]: ...

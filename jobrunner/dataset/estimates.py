@@ -63,7 +63,10 @@ def is_small(node: Node) -> bool:
     """
     while _is_selection(node):
         node = node.inputs[0]
-    files = local_files(node.source) if isinstance(node, Read) and isinstance(node.source.format, LineFormat) else ()
+    if isinstance(node, Read) and isinstance(node.source.format, LineFormat):
+        files = local_files(node.source)
+    else:
+        files = ()
     size = sum(file.bytes for file in files)
     if not files or size > BROADCAST_BYTES_MAX or any(file.bytes < 0 or compression_of(file.url) for file in files):
         return False
@@ -87,19 +90,26 @@ def _fields_of(node: Node, inputs: list[tuple[Any, ...]]) -> Sequence[Any]:
     if _is_selection(node):
         return inputs[0]
     if isinstance(node, Concat):
-        return (*inputs[0], *inputs[1]) if all(inputs) else ()
+        if not all(inputs):
+            return ()
+        return (*inputs[0], *inputs[1])
     if isinstance(node, Joined):
         spec = node.spec
-        left, right = spec.left_fields or inputs[0], spec.right_fields or inputs[1]
+        left = spec.left_fields or inputs[0]
+        right = spec.right_fields or inputs[1]
         added = (f"{name}{spec.suffix or ''}" if name in left else name for name in right if name not in spec.shared)
-        return (*left, *added) if left and right else ()
+        if left and right:
+            return (*left, *added)
+        return ()
     if isinstance(node, Shuffle) and isinstance(node.after, FinishAggregation):
         return *node.after.key_names, *node.after.aggregation.names
     if not isinstance(node, Read):
         return ()
     format = node.source.format
     if isinstance(format, Items):
-        return tuple(as_row(format.items[0]) or ()) if format.items else ()
+        if not format.items:
+            return ()
+        return tuple(as_row(format.items[0]) or ())
     for file in (file for file in local_files(node.source) if file.bytes > 0 and not compression_of(file.url)):
         with suppress(OSError, ValueError, LookupError, csv.Error):  # Arrow's errors are ValueErrors.
             return _first_fields(format, file)
@@ -113,7 +123,9 @@ def _first_fields(format: object, file: InputFile) -> Sequence[str]:
         return ()
     line = read_head(file.url, _HEAD_BYTES).splitlines()[0].decode(format.encoding or "utf-8-sig")
     if isinstance(format, JsonLines):
-        return (*file_columns(file), *row) if isinstance(row := json.loads(line), dict) else ()
+        if not isinstance(row := json.loads(line), dict):
+            return ()
+        return (*file_columns(file), *row)
     header = next(csv.reader([line], delimiter=format.delimiter, quotechar=format.quote or None), [])
     names = format.columns or (header if format.has_header else [f"f{number}" for number in range(len(header))])
     return *names, *file_columns(file)

@@ -69,10 +69,13 @@ class ByOrder(Keyed, frozen=True):
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
         encode = sort_encoder(self.descending)
         pairs = ((encode(key), record) for key, record in self.key.pairs(items))
-        return self._smallest(pairs) if self.count else pairs
+        if self.count:
+            return self._smallest(pairs)
+        return pairs
 
     def _smallest(self, pairs: Iterator[tuple[bytes, Any]]) -> Iterator[tuple[bytes, Any]]:
-        kept, bound = list[tuple[bytes, Any]](), b"\xff"
+        kept = list[tuple[bytes, Any]]()
+        bound = b"\xff"
         for key, record in pairs:
             if key < bound:
                 kept.append((key, object_reuse.copy_if_mutable(record)))
@@ -101,7 +104,9 @@ class ByKeyThenOrder(Keyed, frozen=True):
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
         from jobrunner.functions.pickling import RowPickler
 
-        reader, encode, dump = KeyReader(self.order), sort_encoder(False), RowPickler().dump
+        reader = KeyReader(self.order)
+        encode = sort_encoder(False)
+        dump = RowPickler().dump
         for (key, record), position in zip(self.key.pairs(items), positions(self.branch), strict=False):
             try:
                 order = reader.read(record)
@@ -127,7 +132,9 @@ class MapGroups(Apply, frozen=True):
     def several(self, result: Any) -> Iterable[Any]:
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
-        return records_of(result, self.method) if as_row(result) is None else (result,)
+        if as_row(result) is None:
+            return records_of(result, self.method)
+        return (result,)
 
 
 def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[Any]]:
@@ -149,22 +156,29 @@ class Project(Keyed, frozen=True):
     def fields_read(self) -> tuple[str, ...]:
         """The names of all fields that it reads, or none if it needs whole records."""
         names = (*(self.key.fields or [None]), *(self.inputs.fields if self.inputs else ()))
-        return () if None in names else tuple(dict.fromkeys(map(str, names)))
+        if None in names:
+            return ()
+        return tuple(dict.fromkeys(map(str, names)))
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        keys, values = KeyReader(self.key), KeyReader(self.inputs) if self.inputs else None
-        read_key, read_value, value = keys.read, values.read if values else None, None
+        keys = KeyReader(self.key)
+        values = KeyReader(self.inputs) if self.inputs else None
+        read_key = keys.read
+        read_value = values.read if values else None
+        value = None
         for record in items:
             try:
                 key = read_key(record)
             except Exception as error:
-                key, read_key = keys.recover(record, error), keys.read
+                key = keys.recover(record, error)
+                read_key = keys.read
             if read_value is not None:
                 try:
                     value = read_value(record)
                 except Exception as error:
                     assert values is not None
-                    value, read_value = values.recover(record, error), values.read
+                    value = values.recover(record, error)
+                    read_value = values.read
             yield key, value
 
 
@@ -190,7 +204,9 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     @property
     def input_key(self) -> Key | None:
-        return Key("aggregate", self.inputs, is_tuple=len(self.inputs) > 1) if self.inputs else None
+        if not self.inputs:
+            return None
+        return Key("aggregate", self.inputs, is_tuple=len(self.inputs) > 1)
 
     @property
     def __name__(self) -> str:
@@ -202,7 +218,10 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     def gather(self, key: Any, values: list[Any]) -> Partials:
         """Return the partial results for values from `Project`. Raises Fatal."""
-        columns = list(map(list, zip(*values, strict=True))) if len(self.inputs) > 1 else [values]
+        if len(self.inputs) > 1:
+            columns = list(map(list, zip(*values, strict=True)))
+        else:
+            columns = [values]
         return self.gather_columns(key, columns)
 
     def gather_columns(self, key: Any, columns: list[list[Any]]) -> Partials:
@@ -255,8 +274,12 @@ class Aggregation(msgspec.Struct, frozen=True):
             yield self.gather(key, chunk)
 
     def _refuse(self, reducer: BuiltinReducer, key: Any, value: Any, error: TypeError) -> Fatal:
-        name, field = self.names[self.reducers.index(reducer)], _input_of(reducer)
-        kind = "Distinct" if isinstance(reducer, _DistinctSet) else type(reducer).__name__
+        name = self.names[self.reducers.index(reducer)]
+        field = _input_of(reducer)
+        if isinstance(reducer, _DistinctSet):
+            kind = "Distinct"
+        else:
+            kind = type(reducer).__name__
         fix = ""
         if isinstance(reducer, Sum | Mean) and isinstance(value, str) and field:
             fix = f'; to read a CSV column as numbers, pass types={{"{field}": "int64"}} or "float64"'
@@ -269,7 +292,9 @@ class Aggregation(msgspec.Struct, frozen=True):
 
 
 def _input_of(reducer: Any) -> str | None:
-    return reducer.field if isinstance(reducer, FieldReducer) else None
+    if not isinstance(reducer, FieldReducer):
+        return None
+    return reducer.field
 
 
 def _first_refused(reducer: BuiltinReducer, values: list[Any]) -> Any:
@@ -289,7 +314,8 @@ class FinishAggregation(Operator, frozen=True):
     is_tuple: bool
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        names, results = (*self.key_names, *self.aggregation.names), self.aggregation.results
+        names = (*self.key_names, *self.aggregation.names)
+        results = self.aggregation.results
         for key, values in items:
             yield dict(zip(names, (*(key if self.is_tuple else (key,)), *results(key, values)), strict=True))
 
@@ -298,7 +324,9 @@ def _foldable(reducer: BuiltinReducer | Collect) -> BuiltinReducer:
     """Replace the two reducers for which a job has special support in the shuffle."""
     if isinstance(reducer, Collect):
         return _Collected()
-    return _DistinctSet(reducer.field) if isinstance(reducer, Distinct) else reducer
+    if isinstance(reducer, Distinct):
+        return _DistinctSet(reducer.field)
+    return reducer
 
 
 class _Collected(BuiltinReducer, frozen=True):
@@ -327,7 +355,9 @@ class _DistinctSet(FieldReducer, frozen=True):
         return total
 
     def finish(self, partial: Any) -> int:
-        return partial.count() if isinstance(partial, _SpillingSet) else len(partial)
+        if isinstance(partial, _SpillingSet):
+            return partial.count()
+        return len(partial)
 
 
 class _SpillingSet:

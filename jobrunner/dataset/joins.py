@@ -38,7 +38,8 @@ _NULL_KEY = (None,)  # The shuffle key of records that join nothing.
 _PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # A dict finds these exactly if the shuffle would.
 _KINDS: dict[type, str] = {str: "text", bytes: "bytes", Number: "a number", datetime: "a datetime", date: "a date"}
 _OTHER = "other"
-_FIELDS_MAX, _DROPPED_FIELDS_MAX = 10_000, 500
+_FIELDS_MAX = 10_000
+_DROPPED_FIELDS_MAX = 500
 _CHUNK_BYTES = 64 << 10  # Pickles that are loaded at once.
 _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
 
@@ -116,7 +117,8 @@ class Filtered(Operator, frozen=True):
         return tuple(function for one in self.filters for function in one.functions)
 
     def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
-        summary, first = Summary(), list[Any]()
+        summary = Summary()
+        first = list[Any]()
 
         def until_one_is_kept(records: Iterator[Any]) -> Iterator[Any]:
             for record in records:
@@ -191,9 +193,13 @@ class _Merger:
 
     def __init__(self, spec: JoinSpec, left: Summary, right: Summary, dropped: dict[str, Summary]) -> None:
         """`dropped` summarizes what the filters of the "left" and the "right" side have dropped."""
-        self._name, self._shared, self._left, self._right = spec.name, spec.shared, left, right
+        self._name = spec.name
+        self._shared = spec.shared
+        self._left = left
+        self._right = right
         self._copies = spec.copies
-        self._is_right_empty, self._unknown = right.is_empty, set[str]()
+        self._is_right_empty = right.is_empty
+        self._unknown = set[str]()
         has_both_sides = not (left.is_empty or right.is_empty)
         for name, side, expected in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
             if side.is_empty:
@@ -211,7 +217,10 @@ class _Merger:
 
     def added_fields(self, row: dict[Any, Any]) -> dict[Any, Any]:
         """Return the fields that a right row adds to a left one."""
-        added = self._renamed(row) if self._renames else row.copy()
+        if self._renames:
+            added = self._renamed(row)
+        else:
+            added = row.copy()
         for name in self._shared:
             added.pop(name, None)
         return added
@@ -221,7 +230,8 @@ class _Merger:
         return right, None if row is None else self.added_fields(row)
 
     def matched(self, left: Any, matches: Iterable[Match]) -> Iterator[Any]:
-        row, copy = as_row(left), object_reuse.copy_if_mutable
+        row = as_row(left)
+        copy = object_reuse.copy_if_mutable
         copies_right = self._copies
         copies_left = copies_right and not (isinstance(matches, list) and len(matches) == 1)
         for right, added in matches:
@@ -274,7 +284,9 @@ def _is_flat(row: dict[Any, Any]) -> bool:
 
 
 def _with_own_values(row: dict[Any, Any]) -> dict[Any, Any]:
-    return row if _is_flat(row) else {name: object_reuse.copy_if_mutable(value) for name, value in row.items()}
+    if _is_flat(row):
+        return row
+    return {name: object_reuse.copy_if_mutable(value) for name, value in row.items()}
 
 
 # --- shuffle join ----------------------------------------------------------------------------------------------------
@@ -296,8 +308,10 @@ class JoinSide(Operator, frozen=True):
         return self.key.functions
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        summary, is_left = Summary(), self.is_left
-        is_null, known = _KeyTypes(summary.kinds.update).is_null, summary.fields.keys()
+        summary = Summary()
+        is_left = self.is_left
+        is_null = _KeyTypes(summary.kinds.update).is_null
+        known = summary.fields.keys()
         first = list(islice(items, 1))
         if first and type(first[0]) is _Dropped:
             yield None, (is_left, first[0])
@@ -318,7 +332,9 @@ class Join(Operator, frozen=True):
     has_headers = True
 
     def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        left, right, dropped = Summary(), Summary(), defaultdict[str, Summary](Summary)
+        left = Summary()
+        right = Summary()
+        dropped = defaultdict[str, Summary](Summary)
         key, headers = next(items)
         assert key is None, key
         for is_left, packed in headers:
@@ -329,7 +345,8 @@ class Join(Operator, frozen=True):
         for message, is_disproved in _type_errors(self.spec, left.kinds, right.kinds):
             if not is_disproved:
                 raise Fatal(message)
-        merger, matches = _Merger(self.spec, left, right, dropped), _Spool()
+        merger = _Merger(self.spec, left, right, dropped)
+        matches = _Spool()
         for key, values in items:
             if type(key) is tuple and len(key) == 1 and key[0] is None:
                 yield from (merger.only_right(*one) if type(one) is _Right else merger.only_left(one) for one in values)
@@ -337,7 +354,8 @@ class Join(Operator, frozen=True):
                 yield from self._join_group(merger, values, matches)
 
     def _join_group(self, merger: _Merger, values: Iterable[Any], matches: "_Spool") -> Iterator[Any]:
-        held, has_left = matches.held, False
+        held = matches.held
+        has_left = False
         for record in values:
             if type(record) is _Right:
                 matches.add(merger.match_of(*record))
@@ -383,7 +401,8 @@ class _Spool:
         self._bytes = 0
         if self.has_file:
             self._write().close()
-            self.has_file, self._file = False, None
+            self.has_file = False
+            self._file = None
 
     def _write(self) -> IO[bytes]:
         self._file = self._file or tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see clear()
@@ -438,16 +457,21 @@ class BroadcastJoin(Operator, frozen=True):
         return self.probe(JoinTable(self), items)
 
     def probe(self, table: "JoinTable", items: Iterator[Any]) -> Iterator[Any]:
-        reader, first = KeyReader(self.spec.left), list(islice(items, 1))
+        reader = KeyReader(self.spec.left)
+        first = list(islice(items, 1))
         table.index(as_row(first[0]) if first else None)
-        read, find, is_confirmed, keeps_unmatched = reader.read, table.rows.get, False, self.spec.how == "left"
+        read = reader.read
+        find = table.rows.get
+        is_confirmed = False
+        keeps_unmatched = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
         for record in chain(first, items):
             try:
                 key = read(record)
                 matches = find(key)
             except Exception as error:
-                key, read = reader.recover(record, error), reader.read
+                key = reader.recover(record, error)
+                read = reader.read
                 yield from table.join(key, record)
                 continue
             if matches is not None and is_confirmed and type(record) is dict and has_no_clash(record):
@@ -469,12 +493,15 @@ class JoinTable:
     """
 
     def __init__(self, join: BroadcastJoin) -> None:
-        self._join, self._right, left = join, Summary(), Summary()
+        self._join = join
+        self._right = Summary()
+        left = Summary()
         for packed in _broadcast(join.summary_edges):
             left.add_packed(packed)
         self._left_types = _KeyTypes(self._check_types)
         self.settled_types: set[type] = set()
-        records, dropped = [], defaultdict[str, Summary](Summary)
+        records = []
+        dropped = defaultdict[str, Summary](Summary)
         for record in _broadcast(join.edges):
             if type(record) is _Dropped:
                 dropped["right"].add_packed(record)
@@ -487,14 +514,16 @@ class JoinTable:
             for record in records:
                 self._right.add_record(record)
         self.merger = _Merger(join.spec, left, self._right, dropped)
-        self.keys, self.records = keys, records
+        self.keys = keys
+        self.records = records
         self.rows: dict[Any, list[dict[Any, Any]]] = {}
 
     def index(self, left_example: dict[Any, Any] | None) -> None:
         """Fill `rows`. It keeps all fields if a wanted one may be a mistake, because the error lists them."""
         if self._right.has_other_records:
             return
-        wanted, added = self._join.wanted, self.merger.added_names
+        wanted = self._join.wanted
+        added = self.merger.added_names
         if wanted and left_example and all(name in left_example or name in added for name in wanted):
             self.rows = self._narrow_rows([name for name in wanted if name in added])
         self.rows = self.rows or self._by_key(self._added_fields)
@@ -509,23 +538,34 @@ class JoinTable:
         columns = [[record.get(name) for record in records] for name in names]
         if not _PLAIN_KEYS.issuperset(map(type, chain.from_iterable(columns))):
             return {}
-        rows = list(zip(*columns, strict=True)) if names else [()] * len(records)
+        if names:
+            rows = list(zip(*columns, strict=True))
+        else:
+            rows = [()] * len(records)
         shared = {row: [dict(zip(names, row, strict=True))] for row in set(rows)}
         table = dict(zip(self.keys, map(shared.__getitem__, rows), strict=True))
         table.pop(None, None)
-        return table if len(table) + self.keys.count(None) == len(records) else {}  # Unless keys repeat.
+        # Unless keys repeat.
+        if len(table) + self.keys.count(None) == len(records):
+            return table
+        return {}
 
     def join(self, key: Any, left: Any) -> Iterable[Any]:
         """Return the results for any left record."""
         if type(key) in _PLAIN_KEYS and (self.rows or not self.records):
             self.settled_types.add(type(key))
-        key = None if self._left_types.is_null(key) else _lookup_key(key)
+        if self._left_types.is_null(key):
+            key = None
+        else:
+            key = _lookup_key(key)
         row = as_row(left)
         if row is not None and (added := self.rows.get(key)):
             return [self.merger.merged(row, fields) for fields in added]
         if (row is None or not self.rows) and (matches := self._matches.get(key)):
             return self.merger.matched(left, matches)
-        return [self.merger.only_left(left)] if self._join.spec.how == "left" else ()
+        if self._join.spec.how == "left":
+            return [self.merger.only_left(left)]
+        return ()
 
     def example_from(self, left: dict[Any, Any]) -> dict[Any, Any]:
         """Check the key of a left row as `join` does, and return a row with the fields of its results."""

@@ -42,7 +42,9 @@ def as_row(record: Any) -> dict[Any, Any] | None:
         return record  # type: ignore[no-any-return]
     if hasattr(kind, "__dataclass_fields__"):
         return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
-    return dict(record) if hasattr(kind, "__pydantic_fields__") or isinstance(record, Mapping) else None
+    if hasattr(kind, "__pydantic_fields__") or isinstance(record, Mapping):
+        return dict(record)
+    return None
 
 
 class Key(msgspec.Struct, frozen=True):
@@ -59,11 +61,15 @@ class Key(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         if self.function is not None:
             return short_name(self.function)
-        return "" if self.fields == (None,) else repr(list(self.fields) if self.is_tuple else self.fields[0])
+        if self.fields == (None,):
+            return ""
+        return repr(list(self.fields) if self.is_tuple else self.fields[0])
 
     @property
     def functions(self) -> tuple[Any, ...]:
-        return () if self.function is None else (self.function,)
+        if self.function is None:
+            return ()
+        return (self.function,)
 
     def pairs(self, records: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
         """Yield (key, record) for each record."""
@@ -73,7 +79,8 @@ class Key(msgspec.Struct, frozen=True):
             try:
                 key = read(record)
             except Exception as error:
-                key, read = reader.recover(record, error), reader.read
+                key = reader.recover(record, error)
+                read = reader.read
             yield key, record
 
 
@@ -98,7 +105,10 @@ def parse_key(method: str, key: object) -> Key:
     if callable(key) and not is_async(key):
         note_variables(key)
         return Key(method, function=key)
-    names = tuple(key) if isinstance(key, list | tuple) else ()
+    if isinstance(key, list | tuple):
+        names = tuple(key)
+    else:
+        names = ()
     if names and all(isinstance(name, str) for name in names) and len(set(names)) == len(names):
         return Key(method, names, is_tuple=True)
     allowed = "a field name, a list of different field names, or a function of a record that is not async"
@@ -125,22 +135,33 @@ class KeyReader:
         result = self._read_any(record)
         if not self._unseen:
             has_getter = type(record) is dict and None not in key.fields and (len(key.fields) > 1) == key.is_tuple
-            self.read = itemgetter(*key.fields) if has_getter else self._read_any
+            if has_getter:
+                self.read = itemgetter(*key.fields)
+            else:
+                self.read = self._read_any
         return result
 
     def _read_any(self, record: Any) -> Any:
         values = [record if name is None else self._field(record, name) for name in self._key.fields]
-        return tuple(values) if self._key.is_tuple else values[0]
+        if self._key.is_tuple:
+            return tuple(values)
+        return values[0]
 
     def _field(self, record: Any, name: str) -> Any:
         is_mapping = type(record) is dict or isinstance(record, Mapping)
-        value = record.get(name, _MISSING) if is_mapping else getattr(record, name, _MISSING)
+        if is_mapping:
+            value = record.get(name, _MISSING)
+        else:
+            value = getattr(record, name, _MISSING)
         if value is not _MISSING and (is_mapping or not callable(value)):
             if name in self._unseen:
                 self._unseen.remove(name)
                 refute(self._no_record_has(name))
             return value
-        row = record._asdict() if hasattr(record, "_asdict") else as_row(record)
+        if hasattr(record, "_asdict"):
+            row = record._asdict()
+        else:
+            row = as_row(record)
         if row is None:
             found = f"a record of type {type(record).__name__}, which has no field {name!r}"
             raise blame(
@@ -188,13 +209,19 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
             return _LAST
         if isinstance(key, tuple):
             body = b"".join([encode(element, is_descending) for element in key])
-            return b"\xf4%b\xff" % body if is_descending else b"\x0b%b\x00" % body
+            if is_descending:
+                return b"\xf4%b\xff" % body
+            return b"\x0b%b\x00" % body
         data = encode_key(key, True) + b"\x00"
         if data == null:  # numpy's NaT.
             return _LAST
-        return data.translate(_FLIP) if is_descending else data
+        if is_descending:
+            return data.translate(_FLIP)
+        return data
 
-    return encode if isinstance(descending, bool) else lambda key: b"".join(map(encode, key, descending))
+    if isinstance(descending, bool):
+        return encode
+    return lambda key: b"".join(map(encode, key, descending))
 
 
 # --- the equality of distinct() --------------------------------------------------------------------------------------
@@ -214,8 +241,14 @@ def frozen(value: Any) -> Any:
     if isinstance(value, set | frozenset):
         return ("set", *_in_key_order(list(map(frozen, value))))
     if (row := as_row(value)) is not None:
-        kind = "dict" if isinstance(value, Mapping) else f"class {type(value).__qualname__}"
-        names = sorted(row) if {str}.issuperset(map(type, row)) else sorted(row, key=sort_encoder(False))
+        if isinstance(value, Mapping):
+            kind = "dict"
+        else:
+            kind = f"class {type(value).__qualname__}"
+        if {str}.issuperset(map(type, row)):
+            names = sorted(row)
+        else:
+            names = sorted(row, key=sort_encoder(False))
         return (kind, *[part for name in names for part in (frozen(name), frozen(row[name]))])
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
         return f"enum {type(value).__qualname__}", frozen(value.value)
@@ -223,7 +256,9 @@ def frozen(value: Any) -> Any:
         return "timedelta", value.days, value.seconds, value.microseconds, getattr(value, "nanoseconds", 0)
     if isinstance(value, UUID | PurePath) or (isinstance(value, time) and value.tzinfo is None):
         return "path" if isinstance(value, PurePath) else type(value).__name__, str(value)
-    return ("array", frozen(value.tolist())) if getattr(value, "ndim", 0) else value
+    if getattr(value, "ndim", 0):
+        return ("array", frozen(value.tolist()))
+    return value
 
 
 def _in_key_order(keys: list[Any]) -> list[Any]:

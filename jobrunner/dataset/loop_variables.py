@@ -35,7 +35,8 @@ def check_loop_variables(functions: Iterable[object]) -> None:
     for function in functions:
         if not isinstance(function, FunctionType) or function not in _noted:
             continue
-        code, (earlier, token) = function.__code__, _noted[function]
+        code = function.__code__
+        (earlier, token) = _noted[function]
         for name, value in _variables(function).items() if _latest.get(code, token) is not token else ():
             old = earlier.get(name, value)
             if old is not value and not (type(old) is type(value) and type(old) in _SCALARS and old == value):
@@ -50,7 +51,8 @@ def _variables(function: FunctionType) -> dict[str, Any]:
     """Return the values of the variables that a function shares with the code that defined it."""
     from jobrunner.shipping.loading.fingerprint import global_names
 
-    code, values = function.__code__, {}
+    code = function.__code__
+    values = {}
     if "<locals>" not in code.co_qualname:
         values = {name: function.__globals__[name] for name in global_names(code) if name in function.__globals__}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):

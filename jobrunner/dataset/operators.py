@@ -88,7 +88,9 @@ class Fused(msgspec.Struct, frozen=True):
         return self  # Each operator prepares its own function for a task.
 
     def __call__(self, stream: Iterable[Any]) -> Iterator[Any]:
-        items, are_batches, closings = iter(stream), self.stream == "batches", list[Iterator[Any]]()
+        items = iter(stream)
+        are_batches = self.stream == "batches"
+        closings = list[Iterator[Any]]()
         for operator in self.operators:
             if are_batches and not operator.takes_batches:
                 items = _records_in(items)
@@ -156,7 +158,10 @@ class Apply(Operator, frozen=True):
 
     def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
         function = with_limits(prepare_callable(self.function), self.limits)
-        results = self._apply_async(function, items) if function.is_async else self.apply(function.call, items)
+        if function.is_async:
+            results = self._apply_async(function, items)
+        else:
+            results = self.apply(function.call, items)
         if function.setup is None and function.close is None:
             return results
         closings += (first := self._results_of(function.setup)), (last := self._results_of(function.close))
@@ -180,7 +185,10 @@ class Apply(Operator, frozen=True):
     def _apply_async(self, function: UserFunction, items: Iterator[Any]) -> Iterator[Any]:
         from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
-        copy = _same if self.takes_batches else object_reuse.copy_if_mutable
+        if self.takes_batches:
+            copy = _same
+        else:
+            copy = object_reuse.copy_if_mutable
 
         async def call(record: Any) -> Iterable[Any]:
             return self.awaited(record, await function.call(record))
@@ -234,7 +242,9 @@ class Filter(Apply, frozen=True):
                 raise
 
     def awaited(self, record: Any, result: Any) -> Iterable[Any]:
-        return (record,) if self._is_true(result) else ()
+        if not self._is_true(result):
+            return ()
+        return (record,)
 
     def _is_true(self, result: Any) -> bool:
         _refuse_unawaited(result, self.method)  # It would keep every record.
@@ -290,7 +300,9 @@ class MapBatches(Apply, frozen=True):
         if type(result) is GeneratorType:
             return chain.from_iterable(map(self.several, result))
         if result is None or isinstance(result, pa.RecordBatch | pa.Table):
-            return () if result is None else _batches_in(result)
+            if result is None:
+                return ()
+            return _batches_in(result)
         _refuse_unawaited(result, self.method)
         raise Fatal(
             f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow.Table, a RecordBatch or "

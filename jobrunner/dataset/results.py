@@ -37,7 +37,8 @@ from jobrunner.submission.exclusive import exclusive
 if TYPE_CHECKING:
     from jobrunner.client.handle import JobResult
 
-PREVIEW_ROWS, PREVIEW_INPUT_RECORDS = 10, 1_000
+PREVIEW_ROWS = 10
+PREVIEW_INPUT_RECORDS = 1_000
 _UNSHARED = (
     "output: collect(), take() and count() pass their result through a temporary directory, which the workers' hosts "
     'cannot see; name a new directory on storage that they share with this machine, as in output="s3://bucket/tmp/1"'
@@ -128,7 +129,10 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
 
 
 def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
-    tasks = {str(stage.name): stage.tasks for stage in result.status.stages} if result else {}
+    if result:
+        tasks = {str(stage.name): stage.tasks for stage in result.status.stages}
+    else:
+        tasks = {}
     for stage in job.stages:
         yield f"{stage.name}: {stage.label}"
         if stage.parents:

@@ -50,7 +50,8 @@ def text_column(values: Sequence[str | None]) -> Any:
 
     Lone surrogates, which represent undecodable bytes, are encoded like other code points, as in the shuffle.
     """
-    texts, valid = cast("Sequence[str]", values), None
+    texts = cast("Sequence[str]", values)
+    valid = None
     try:
         joined = "".join(texts)
     except TypeError:  # Some values are None.
@@ -78,7 +79,10 @@ def python_values(column: Any) -> list[Any]:
     """
     kind = in_microseconds(column.type)
     try:
-        exact = column if kind == column.type else column.cast(kind)
+        if kind == column.type:
+            exact = column
+        else:
+            exact = column.cast(kind)
         values: list[Any] = _moments(exact) or exact.to_pylist()
         return values
     except UnicodeDecodeError:
@@ -93,7 +97,10 @@ def _moments(column: Any) -> list[Any] | None:
     is_date = pa.types.is_date32(kind)
     if not (is_date or pa.types.is_timestamp(kind)) or column.null_count == len(column):
         return None
-    present = column.drop_null() if column.null_count else column
+    if column.null_count:
+        present = column.drop_null()
+    else:
+        present = column
     numbers = numbers_of(present.cast(pa.int32() if is_date else pa.int64()))
     unit = "D" if is_date else kind.unit
     first, end = np.array([_FIRST_DAY, _END_DAY], f"M8[{unit}]").view(np.int64)
@@ -170,7 +177,9 @@ def in_microseconds(kind: Any) -> Any:
         field = kind.value_field.with_type(in_microseconds(kind.value_type))
         if pa.types.is_fixed_size_list(kind):
             return pa.list_(field, kind.list_size)
-        return pa.large_list(field) if pa.types.is_large_list(kind) else pa.list_(field)
+        if pa.types.is_large_list(kind):
+            return pa.large_list(field)
+        return pa.list_(field)
     if pa.types.is_dictionary(kind) and not str(kind.value_type).endswith("_view"):  # Arrow cannot decode views.
         return in_microseconds(kind.value_type)
     return kind
@@ -179,7 +188,10 @@ def in_microseconds(kind: Any) -> Any:
 def numbers_of(column: Any) -> Any:
     """Return a column without nulls as a numpy array: zero-copy for numbers, and as uint8 for booleans."""
     if isinstance(column, pa.ChunkedArray):
-        column = pa.concat_arrays(column.chunks) if column.num_chunks != 1 else column.chunk(0)
+        if column.num_chunks != 1:
+            column = pa.concat_arrays(column.chunks)
+        else:
+            column = column.chunk(0)
     assert not column.null_count, column.type
     data = column.buffers()[1]
     if pa.types.is_boolean(column.type):

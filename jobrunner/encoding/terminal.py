@@ -20,4 +20,6 @@ def escape_encoded_controls(data: bytes) -> bytes:
 
 
 def _escape(code: int) -> str:
-    return f"\\x{code:02x}" if code < 0x7F else f"\\u{code:04x}"
+    if code < 0x7F:
+        return f"\\x{code:02x}"
+    return f"\\u{code:04x}"

@@ -36,7 +36,9 @@ class ExternalLockAddress(msgspec.Struct, frozen=True):
         The part after the URL's path contains no `/`, because in etcd a lock on `a` would also wait for `a/b`.
         """
         name = f"{self.path}/{output.replace('/', ':')}"
-        return name.removeprefix("/") if self.kind == "consul" else name
+        if self.kind == "consul":
+            return name.removeprefix("/")
+        return name
 
 
 def parse_external_lock(url: str) -> ExternalLockAddress:
@@ -49,7 +51,8 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
         )
     if match is None or match["kind"] not in _PORTS:
         raise SpecError(f"output.external_lock: found {url.partition('?')[0]!r}, allowed: {_ALLOWED}")
-    kind, hosts = match["kind"], []
+    kind = match["kind"]
+    hosts = []
     for text in match["hosts"].split(","):
         host = _HOST.fullmatch(text)
         if host is None or not 0 < int(host["port"] or 1) < 65_536:
@@ -61,7 +64,11 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
     if "//" in path or _CONTROL.search(path) or {".", ".."} & {*path.split("/")}:
         raise SpecError(f"output.external_lock: found the path {path!r}, allowed: names with one / between them")
     return ExternalLockAddress(
-        kind, f"{kind}://{match['hosts']}", tuple(hosts), path, _options(kind, match["options"] or "")
+        kind=kind,
+        shown=f"{kind}://{match['hosts']}",
+        hosts=tuple(hosts),
+        path=path,
+        options=_options(kind, match["options"] or ""),
     )
 
 

@@ -24,7 +24,10 @@ class EtcdSession:
         (host, port), options = address.hosts[0], address.options
         self._http = http = requests.Session()
         http.verify = options.get("ca", True)
-        http.cert = (options["cert"], options["key"]) if "cert" in options else None
+        if "cert" in options:
+            http.cert = (options["cert"], options["key"])
+        else:
+            http.cert = None
         protocol = "https" if "ca" in options else "http"
         self._client = Etcd3Client(host, port, protocol, timeout=CALL_S, session=http)
         with _errors():
@@ -33,7 +36,10 @@ class EtcdSession:
                 credentials = {"name": user, "password": password}
                 response = self._client.post(self._client.get_url("/auth/authenticate"), json=credentials)
                 http.headers["Authorization"] = response["token"]
-            self._lease = Lease(int(id), self._client) if id else self._client.lease(TTL_S)
+            if id:
+                self._lease = Lease(int(id), self._client)
+            else:
+                self._lease = self._client.lease(TTL_S)
         self.id = str(self._lease.id)
 
     def renew(self) -> None:
@@ -49,7 +55,9 @@ class EtcdSession:
                 self._client.create(own, f"jobrunner job {job}", self._lease)
                 queue = self._queue(lock)
         holder = next(iter(queue), "")
-        return "" if holder == own else queue.get(holder) or f"lease {holder.rpartition('/')[2]}"
+        if holder == own:
+            return ""
+        return queue.get(holder) or f"lease {holder.rpartition('/')[2]}"
 
     def _queue(self, lock: str) -> dict[str, str]:
         """Return the keys of the holder and the waiters in queue order, mapped to their owners' descriptions."""

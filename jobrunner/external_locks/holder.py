@@ -57,12 +57,14 @@ class LockHolder:
         open_session: Callable[[ExternalLockAddress, str], ExternalSession] = open_session,
     ) -> None:
         self._address = parse_external_lock(lock_service)
-        self._report, self._open = report, open_session
+        self._report = report
+        self._open = open_session
         self._session: ExternalSession | None = None
         self._wanted: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})
         self._changed = threading.Event()
         self._stopped = False
-        self._problem, self._responded_at = "", time.monotonic()
+        self._problem = ""
+        self._responded_at = time.monotonic()
         self._thread = threading.Thread(target=self._run, name=f"guard {self._address.shown}", daemon=True)
 
     def want(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
@@ -131,7 +133,8 @@ class LockHolder:
         return f"which returned an invalid response: {type(error).__name__}"
 
     def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
-        responses, users = [], dict[str, JobId]()
+        responses = []
+        users = dict[str, JobId]()
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
             if lock.is_over:
@@ -144,7 +147,10 @@ class LockHolder:
             else:
                 users[name] = job
                 holder = " ".join(session.take(name, job).split())[:_CHARS_MAX]
-                state = ExternalLockState.WAITING if holder else ExternalLockState.HELD
+                if holder:
+                    state = ExternalLockState.WAITING
+                else:
+                    state = ExternalLockState.HELD
                 responses.append(ExternalLockResponse(job, state, f"held by {holder}" if holder else ""))
         if users:
             return ExternalLockReport(session.id, responses)
@@ -153,7 +159,8 @@ class LockHolder:
         return ExternalLockReport("", responses)
 
     def _leave(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             try:
                 session.leave()

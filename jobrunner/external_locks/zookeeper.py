@@ -49,7 +49,8 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
 class ZooKeeperSession:
     def __init__(self, address: ExternalLockAddress, id: str) -> None:
         number, _, password = id.partition(":")
-        secret, options = read_secret(address), address.options
+        secret = read_secret(address)
+        options = address.options
         self._node = _NODES[options.get("recipe", "kazoo")]
         self._handler = _Handler()
         self._client = KazooClient(
@@ -99,7 +100,11 @@ class ZooKeeperSession:
                 pass
             queue = self._queue(lock)
             own = self._own(queue, job)
-        return "" if queue and queue[0] == own else self._describe(lock, queue[0]) if queue else "nobody"
+        if queue and queue[0] == own:
+            return ""
+        if not queue:
+            return "nobody"
+        return self._describe(lock, queue[0])
 
     def _own(self, queue: list[str], job: JobId) -> str | None:
         return next((node for node in queue if node.startswith(self._node.format(job))), None)

@@ -50,8 +50,12 @@ class BadRecords:
 
     def _add(self, position: RecordPosition | None, reason: str, record: Any, policy: BadRecordPolicy) -> None:
         self._count += 1
-        url = shown_url(position.url) if position else "no file"
-        where = f"a record of {url}" if position else "a record without a source file"
+        url = "no file"
+        if position:
+            url = shown_url(position.url)
+        where = "a record without a source file"
+        if position:
+            where = f"a record of {url}"
         if position and position.offset >= 0:
             where = f"the record at {url}, byte {position.offset}"
         BAD_RECORDS.count(self.counters, url)
@@ -90,8 +94,14 @@ def _as_json(entry: dict[str, Any]) -> str:
             return text
     except (TypeError, ValueError, RecursionError):  # Lone surrogates raise ValueError.
         pass
-    shown = record if isinstance(record, str) else repr(record)
-    cut = {"is_cut": True} if len(shown) > SKIPPED_CHARS_MAX else {}
+    if isinstance(record, str):
+        shown = record
+    else:
+        shown = repr(record)
+    if len(shown) > SKIPPED_CHARS_MAX:
+        cut = {"is_cut": True}
+    else:
+        cut = {}
     return msgspec.json.encode({**entry, "record": escape_surrogates(shown[:SKIPPED_CHARS_MAX]), **cut}).decode()
 
 
@@ -105,16 +115,21 @@ def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator
         return
     with open_input(url) as file:
         text = open_text(file, url, encoding=plan.format.encoding or plan.encoding)
-        position, line, data, before = text.first, 1, text.ahead, b""
+        position = text.first
+        line = 1
+        data = text.ahead
+        before = b""
         for offset in offsets:
             if not 0 <= offset <= _NUMBERED_BYTES_MAX:
                 yield None
                 continue
             while position < offset:
                 data = data or read_exactly(text.file, BLOCK_BYTES)
-                some, data = data[: offset - position], data[offset - position :]
+                some = data[: offset - position]
+                data = data[offset - position :]
                 if not some:
                     break  # The file was truncated; its reader will report that.
                 line += plan.format.count_line_ends(some, before)
-                position, before = position + len(some), some[-1:]
+                position = position + len(some)
+                before = some[-1:]
             yield line

@@ -85,7 +85,9 @@ def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
     if not encoding and _TEXT.fullmatch(head) and not compression_of(url) and not head.startswith((b"BZh", b"WARC")):
         return _PLAIN
     codec = detect_compression(head, url)
-    return Content(codec) if codec else recognise_text(head, encoding=encoding)
+    if codec:
+        return Content(codec)
+    return recognise_text(head, encoding=encoding)
 
 
 def recognise_text(head: bytes, *, encoding: str = "") -> Content:
@@ -117,7 +119,9 @@ def detect_compression(head: bytes, url: str) -> str:
     if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The second marks an empty file.
         return "bz2"
     named = compression_of(url)
-    return "lz4_hadoop" if named == "lz4" else named
+    if named == "lz4":
+        return "lz4_hadoop"
+    return named
 
 
 def decompress_head(head: bytes, url: str) -> bytes:
@@ -141,12 +145,15 @@ def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -
 
 def _guess_utf16(head: bytes) -> str:
     """Return "utf-16-le" or "utf-16-be" if zero and non-zero bytes alternate, as in Latin text; otherwise ""."""
-    even, odd = head[0:64:2], head[1:64:2]
+    even = head[0:64:2]
+    odd = head[1:64:2]
     if len(odd) < 4:
         return ""
     if not any(odd) and 0 not in even:
         return "utf-16-le"
-    return "utf-16-be" if not any(even) and 0 not in odd else ""
+    if not any(even) and 0 not in odd:
+        return "utf-16-be"
+    return ""
 
 
 @lru_cache(maxsize=64)
@@ -186,12 +193,16 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
 
     gzip = partial(zlib.decompressobj, 16 + zlib.MAX_WBITS)
     start: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
-    stream, members, stored, text = start(), 1, 0, 0
+    stream = start()
+    members = 1
+    stored = 0
+    text = 0
     while text < _SAMPLE_TEXT_BYTES and (data := read_exactly(file, _SAMPLE_STEP_BYTES)):
         stored += len(data)
         while data:
             if stream.eof:
-                stream, members = start(), members + 1
+                stream = start()
+                members = members + 1
             try:
                 text += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
             except (OSError, zlib.error, lzma.LZMAError):
@@ -204,7 +215,9 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     file.seek(size - 4)
     recorded = int.from_bytes(read_exactly(file, 4), "little")
     recorded += max(0, round((estimate - recorded) / (1 << 32))) << 32
-    return recorded if recorded > 0.6 * estimate else estimate
+    if recorded > 0.6 * estimate:
+        return recorded
+    return estimate
 
 
 ENDLESS = 1 << 62  # Sentinel for an unknown size.
@@ -263,9 +276,11 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
 
 def _text_file(file: BinaryIO, head: bytes, content: Content, *, whole: bool) -> TextFile:
     ahead = head[content.mark :]
-    encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8") if content.encoding else "utf-8"
+    encoding = "utf-8"
+    if content.encoding:
+        encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
-        return TextFile(file, ahead, encoding, content.mark, whole)
+        return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=whole)
     return TextFile(cast(BinaryIO, _Recoded(ahead, file, encoding)), first=content.mark, whole=True, recoded=True)
 
 
@@ -283,7 +298,8 @@ class _Recoded:
             data = read_exactly(self._file, _BLOCK_BYTES)
             self._ended = not data
             self._data = self._decoder.decode(data, self._ended).encode("utf-8", "surrogatepass")
-        some, self._data = self._data[:size], self._data[size:]
+        some = self._data[:size]
+        self._data = self._data[size:]
         return some
 
 

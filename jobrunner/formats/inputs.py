@@ -298,7 +298,10 @@ def is_archive(url: str) -> bool:
 def refuse_files(problems: list[str], allowed: str) -> None:
     """Raise one SpecError for all problems, if there are any."""
     if problems:
-        more = [f"and {len(problems) - _PROBLEMS_SHOWN} more"] if len(problems) > _PROBLEMS_SHOWN else []
+        if len(problems) > _PROBLEMS_SHOWN:
+            more = [f"and {len(problems) - _PROBLEMS_SHOWN} more"]
+        else:
+            more = []
         shown = "; ".join(problems[:_PROBLEMS_SHOWN] + more)
         raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
 
@@ -345,7 +348,10 @@ def open_file_range(
         counters=counters, skip_record=skip_record if plan.bad_records != "fail" else None, progress=progress,
     )  # fmt: skip
     if file.split is not None:
-        data = b"".join(read_stored(file.split)) if file.is_stored else file.split
+        if file.is_stored:
+            data = b"".join(read_stored(file.split))
+        else:
+            data = file.split
         return open_split(plan.format, InputSplit(file.url, data), context)
     return open_range(plan.format, ByteRange(file, file_range.start, file_range.start + file_range.length, context))
 
@@ -368,7 +374,9 @@ class _FormatReader(RecordReader):
     """A reader that calls a format when iteration starts, and adds the input's name to the format's exceptions."""
 
     def __init__(self, format: InputFormat, start: RecordPosition, context: ReadContext) -> None:
-        self._format, self._start, self._context = format, start, context
+        self._format = format
+        self._start = start
+        self._context = context
         self._reader = RecordReader()
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -391,12 +399,17 @@ class _FormatReader(RecordReader):
     def _call(self, read: Callable[[], Iterable[Any]], pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         try:
             result = read()
-            self._reader = result if isinstance(result, RecordReader) else _YieldedRecords(result, self._context)
+            if isinstance(result, RecordReader):
+                self._reader = result
+            else:
+                self._reader = _YieldedRecords(result, self._context)
             yield from pull(self._reader)
         except JobrunnerError:
             raise
         except Exception as error:
-            where = f" from byte {self._start.offset}" if self._start.offset else ""
+            where = ""
+            if self._start.offset:
+                where = f" from byte {self._start.offset}"
             error.add_note(f"({type(self._format).__name__} was reading {shown_url(self._start.url)}{where})")
             raise
 
@@ -416,13 +429,20 @@ class _FileReader(_FormatReader):
     def __init__(self, format: FileInputFormat, byte_range: ByteRange) -> None:
         super().__init__(format, RecordPosition(byte_range.file.url, byte_range.start), byte_range.context)
         self._range = byte_range
-        self._types = format.partition_columns(byte_range.file) if byte_range.context.partitioned else {}
+        if byte_range.context.partitioned:
+            self._types = format.partition_columns(byte_range.file)
+        else:
+            self._types = {}
 
     def __iter__(self) -> Iterator[list[Any]]:
-        return map(self._with_fields, super().__iter__()) if self._types else super().__iter__()
+        if self._types:
+            return map(self._with_fields, super().__iter__())
+        return super().__iter__()
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        return map(self._with_columns, super().batches()) if self._types else super().batches()
+        if self._types:
+            return map(self._with_columns, super().batches())
+        return super().batches()
 
     def blocks(self) -> Iterator[bytes]:
         """Yield blocks of whole lines. Only `Text` supports this."""
@@ -437,7 +457,8 @@ class _FileReader(_FormatReader):
 
     def read_open(self, file: BinaryIO, name: str, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         """Read the range from an open file. The extension of `name` indicates whether it is compressed."""
-        planned, byte_range = self._range.file, self._range
+        planned = self._range.file
+        byte_range = self._range
         is_compressed = self._format.decompress and bool(compression_of(name))
         if is_compressed or planned.bytes == UNSIZED:
             if byte_range.end - byte_range.start < planned.bytes:
@@ -470,13 +491,18 @@ class _FileReader(_FormatReader):
 
     def _values(self, own: Container[str]) -> dict[str, Any]:
         """Return the values of the partition columns, except for the file's `own` columns. Raises BadInput."""
-        texts, url, values = file_columns(self._range.file), self._range.file.url, dict[str, Any]()
+        texts = file_columns(self._range.file)
+        url = self._range.file.url
+        values = dict[str, Any]()
         for name, kind in self._types.items():
             if name in own:
                 continue
             try:
                 text = texts[name]
-                values[name] = text if kind == "string" else pa.scalar(text or None, "string").cast(kind).as_py()
+                if kind == "string":
+                    values[name] = text
+                else:
+                    values[name] = pa.scalar(text or None, "string").cast(kind).as_py()
             except ValueError as error:
                 why = f"column {name} in its path: {texts[name]!r} is not a valid {kind}"
                 raise BadInput(f"{url}: {why}", url=url, offset=0) from error
@@ -491,8 +517,10 @@ class _RecordShare(RecordReader):
     """
 
     def __init__(self, format: FileInputFormat, byte_range: ByteRange) -> None:
-        self._format, self._range = format, byte_range
-        self._reader, self._skipped = RecordReader(), 0
+        self._format = format
+        self._range = byte_range
+        self._reader = RecordReader()
+        self._skipped = 0
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self._read(iter)
@@ -504,10 +532,12 @@ class _RecordShare(RecordReader):
         return self._reader.position(self._skipped + record)
 
     def _read(self, pull: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
-        byte_range, size = self._range, self._range.file.bytes
+        byte_range = self._range
+        size = self._range.file.bytes
         count = sum(map(len, pull(self._open(reports=byte_range.start == 0))))
         first, end = ((2 * count * offset + size) // (2 * size) for offset in (byte_range.start, byte_range.end))
-        self._reader, at = self._open(reports=False), 0
+        self._reader = self._open(reports=False)
+        at = 0
         for records in pull(self._reader) if first < end else ():
             self._skipped = max(0, first - at)
             if self._skipped < len(records):
@@ -519,7 +549,8 @@ class _RecordShare(RecordReader):
 
     def _open(self, *, reports: bool) -> RecordReader:
         """Open the whole file. Only one pass of one task `reports` bad records and counters."""
-        file, context = self._range.file, self._range.context
+        file = self._range.file
+        context = self._range.context
         if not reports:
             skip_record = None if context.skip_record is None else lambda *record: None
             context = msgspec.structs.replace(context, counters={}, skip_record=skip_record)
@@ -537,7 +568,9 @@ class _WatchedFile(io.RawIOBase):
 
     def __init__(self, file: BinaryIO, *, is_seekable: bool) -> None:
         self.error: Exception | None = None
-        self._file, self._is_seekable, self._position = file, is_seekable, 0
+        self._file = file
+        self._is_seekable = is_seekable
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -574,7 +607,8 @@ class _YieldedRecords(RecordReader):
     """
 
     def __init__(self, items: Iterable[Any], context: ReadContext) -> None:
-        self._items, self._progress = _items_of(items), context.progress
+        self._items = _items_of(items)
+        self._progress = context.progress
 
     def __iter__(self) -> Iterator[list[Any]]:
         for chunk in self._chunks():
@@ -589,21 +623,25 @@ class _YieldedRecords(RecordReader):
 
     def _chunks(self) -> Iterator[Any]:
         """Yield record batches, and non-empty lists of records. Records are copied, since formats may reuse them."""
-        records, size, tables = list[Any](), 0, (pa.RecordBatch, pa.Table)
+        records = list[Any]()
+        size = 0
+        tables = (pa.RecordBatch, pa.Table)
         for item in self._items:
             if self._progress is not None:
                 self._progress()
             if isinstance(item, tables):
                 yield from [records] if records else ()
                 yield from item.to_batches() if isinstance(item, pa.Table) else [item]
-                records, size = [], 0
+                records = []
+                size = 0
                 continue
             records.append(object_reuse.copy_if_mutable(item))
             size += _size_of(item)
             is_shared = records[-1] is item and not object_reuse.is_immutable(item)  # It cannot be copied.
             if is_shared or len(records) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES:
                 yield records
-                records, size = [], 0
+                records = []
+                size = 0
         yield from [records] if records else ()
 
 
@@ -642,7 +680,8 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
         return [{} for _ in range(len(batch))]
     if repeated := _repeated_name(list(batch.schema)):
         raise NoRows(f"has two columns named {repeated}, and a row can hold only one", is_duplicate=True)
-    names, columns = batch.schema.names, []
+    names = batch.schema.names
+    columns = []
     for name, column in zip(names, batch.columns, strict=True):
         try:
             columns.append(arrow.python_values(column))
@@ -653,7 +692,9 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
 
 def dicts_of(names: Sequence[str], columns: Sequence[Iterable[Any]]) -> list[dict[str, Any]]:
     """Return one dict per row, given a column of values for each name."""
-    return _dict_builder(len(names))(zip(*columns, strict=True), *names) if columns else []
+    if not columns:
+        return []
+    return _dict_builder(len(names))(zip(*columns, strict=True), *names)
 
 
 @lru_cache(maxsize=64)

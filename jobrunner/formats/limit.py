@@ -49,7 +49,10 @@ class _LimitedReader(RecordReader):
         unread: list[tuple[RecordPosition, str, str]],
         context: ReadContext,
     ) -> None:
-        self._reader, self._budget, self._unread, self._context = reader, budget, unread, context
+        self._reader = reader
+        self._budget = budget
+        self._unread = unread
+        self._context = context
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self._first(iter(self._reader))
@@ -69,9 +72,13 @@ class _LimitedReader(RecordReader):
     def _first(self, chunks: Iterator[Any]) -> Iterator[Any]:
         budget = self._budget
         for chunk in chunks:
-            count = count_lines(chunk) if isinstance(chunk, bytes) else len(chunk)
+            if isinstance(chunk, bytes):
+                count = count_lines(chunk)
+            else:
+                count = len(chunk)
             if count >= budget.left:
-                kept, budget.left = budget.left, 0
+                kept = budget.left
+                budget.left = 0
                 self._report(self._reader.position(kept - 1) if self._unread else None)
                 yield _first_lines(chunk, kept) if isinstance(chunk, bytes) else chunk[:kept]
                 return

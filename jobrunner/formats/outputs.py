@@ -75,7 +75,8 @@ class RecordWriter:
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
         """Write pairs and return their number. An override must not keep a value while it advances the iterator."""
-        count, copy = 0, object_reuse.copy_if_mutable
+        count = 0
+        copy = object_reuse.copy_if_mutable
         for key, value in map(as_pair, pairs):
             self.write(copy(key), copy(value))
             count += 1
@@ -202,7 +203,9 @@ class OutputFormat:
             return "partition_by needs rows"
         if self.row_schema() is not None:
             return "schema= needs rows"
-        return "" if self.writes_pairs() else f"{type(self).__name__} writes only rows"
+        if self.writes_pairs():
+            return ""
+        return f"{type(self).__name__} writes only rows"
 
     def row_texts(self) -> RowTexts | None:
         """Return a new converter if the format's RowWriter expects text. For built-in formats only."""
@@ -210,7 +213,9 @@ class OutputFormat:
 
     def reader(self) -> FileInputFormat | None:
         """Return the format with which `open_output` reads the parts. By default it is this one, if it reads files."""
-        return self if isinstance(self, FileInputFormat) else None
+        if not isinstance(self, FileInputFormat):
+            return None
+        return self
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         """Return a lazy iterator over the records of a part, by default from `reader`. Raises SpecError."""
@@ -250,7 +255,10 @@ class PartitionedFormat(msgspec.Struct, OutputFormat, frozen=True, kw_only=True)
 
     def __post_init__(self) -> None:
         given = self.partition_by or ()
-        names = tuple(given) if isinstance(given, list | tuple) else (cast(str, given),)
+        if isinstance(given, list | tuple):
+            names = tuple(given)
+        else:
+            names = (cast(str, given),)
         check_partition_names(type(self).__name__, names)
         msgspec.structs.force_setattr(self, "partition_by", names)
         if check_input_options := getattr(super(), "__post_init__", None):  # Of a base class for input.
@@ -282,7 +290,8 @@ class ChunkedWriter(RecordWriter):
         self.write_pairs([(key, value)])
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
-        source, count = iter(pairs), 0
+        source = iter(pairs)
+        count = 0
         while chunk := [self._form(*as_pair(pair)) for pair in islice(source, CHUNK_PAIRS)]:
             self._write_chunk(chunk)
             count += len(chunk)
@@ -326,7 +335,10 @@ class PartWriter:
 
     def close(self) -> None:
         stats = self._writer.close()
-        self.stats = stats if isinstance(stats, FileStats) else FileStats()
+        if isinstance(stats, FileStats):
+            self.stats = stats
+        else:
+            self.stats = FileStats()
 
     def release(self) -> None:
         """Drop the last reference to the writer."""
@@ -356,8 +368,11 @@ def writing_rows(plan: OutputPlan, file: BinaryIO, schema: pa.Schema) -> Abstrac
 def _writing(
     plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: Any, workspace: Workspace | None
 ) -> Iterator[PartWriter]:
-    name, codec = type(plan.format).__name__, compression_of(plan.extension.removeprefix(plan.format.extension))
-    compressor = compression.CompressingWriter(file, codec) if codec else None
+    name = type(plan.format).__name__
+    codec = compression_of(plan.extension.removeprefix(plan.format.extension))
+    compressor = None
+    if codec:
+        compressor = compression.CompressingWriter(file, codec)
     sink = _Sink(cast(BinaryIO, compressor or file))
     try:
         writer, stream = _open_writer(plan.format, method, kind, _Stream(sink, workspace), schema)
@@ -459,4 +474,6 @@ class Described(Protocol):
 
 def describe(file: Described, writer: PartWriter) -> None:
     """Copy the record count, types and schema from a closed writer to its file."""
-    file.records, file.types, file.schema = writer.records, writer.stats.types, writer.stats.schema
+    file.records = writer.records
+    file.types = writer.stats.types
+    file.schema = writer.stats.schema

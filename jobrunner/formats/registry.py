@@ -104,11 +104,18 @@ def row_output(plan: OutputPlan) -> OutputPlan:
 def _resolve(key: str, value: object, kind: type) -> Any:
     if isinstance(value, kind):
         return value
-    name, _, options = value.partition(":") if isinstance(value, str) else ("", "", "")
-    found = _class_named(name) if name in BUILT_IN or (name and not options) else None
+    if isinstance(value, str):
+        name, _, options = value.partition(":")
+    else:
+        name, _, options = ("", "", "")
+    found = None
+    if name in BUILT_IN or (name and not options):
+        found = _class_named(name)
     if found is not None and issubclass(found, kind):
         try:
-            return _with_options(key, found, options) if options else found()
+            if options:
+                return _with_options(key, found, options)
+            return found()
         except TypeError as error:
             raise SpecError(
                 f"{key}: found {value!r}, allowed: {found.__name__}(...) with its options: {error}"
@@ -136,7 +143,10 @@ def _with_options(key: str, format: Any, text: str) -> Any:
             raise SpecError(f"{key}: found the option {item!r}, allowed: NAME=VALUE for {', '.join(types) or 'none'}")
         if get_origin(types[name]) is Literal and value not in (choices := list(map(str, get_args(types[name])))):
             raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
-        options[name] = [*options.get(name, ()), *re.split(r",(?![^(]*\))", value)] if is_list else value
+        if is_list:
+            options[name] = [*options.get(name, ()), *re.split(r",(?![^(]*\))", value)]
+        else:
+            options[name] = value
     try:
         return msgspec.convert(options, format, strict=False)
     except msgspec.ValidationError as error:
@@ -243,14 +253,17 @@ def _encode_options(format: object) -> str:
         decoded = msgspec.json.decode(data)
         rebuilt = type(format)(**decoded)
         is_same = options == decoded == {name: getattr(rebuilt, name) for name in names}
-        return data.decode() if is_same and _has_same_attributes(format, rebuilt) else ""
+        if is_same and _has_same_attributes(format, rebuilt):
+            return data.decode()
+        return ""
     except Exception:  # The constructor and the comparisons are third-party code.
         return ""
 
 
 def _has_same_attributes(one: object, other: object) -> bool:
     """Compare the attributes of two objects. Those that do not define equality are compared by their pickles."""
-    first, second = getattr(one, "__dict__", {}), getattr(other, "__dict__", {})
+    first = getattr(one, "__dict__", {})
+    second = getattr(other, "__dict__", {})
     return first.keys() == second.keys() and all(
         value == second[name] or pickle.dumps(value) == pickle.dumps(second[name]) for name, value in first.items()
     )
@@ -266,9 +279,14 @@ def stored_format(entry: FormatEntry | None, part_name: str) -> OutputFormat:
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))
-    found = None if entry.type.startswith(_UNNAMED) else _class_named(entry.type)
+    if entry.type.startswith(_UNNAMED):
+        found = None
+    else:
+        found = _class_named(entry.type)
     if found is None:
-        fix = "pass it" if entry.type.startswith(_UNNAMED) else "install its package, or pass it"
+        fix = "install its package, or pass it"
+        if entry.type.startswith(_UNNAMED):
+            fix = "pass it"
         name = entry.type.removeprefix(_UNNAMED)
         raise SpecError(f"{part_name} has the custom format {name}: {fix} as open_output(url, format=...)")
     return output_format(found(**options))

@@ -155,7 +155,9 @@ class Task:
     def split(self) -> SplitInfo | SharedSplit | None:
         """The byte range that contains the current record. None in reduce tasks and in later steps."""
         call = current_call.get()
-        return self._split if call is None else call.split
+        if call is None:
+            return self._split
+        return call.split
 
     @split.setter
     def split(self, split: SplitInfo | SharedSplit | None) -> None:

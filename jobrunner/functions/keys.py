@@ -44,7 +44,9 @@ DECODABLE = frozenset({NoneType, int, str, bytes})
 
 _NONE, _NUMBER, _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = (bytes([tag]) for tag in (1, 3, 6, 7, 8, 9, 10, 11))
 _INT64 = _NUMBER + b"\x80"
-_MINUS_INFINITY, _INFINITY, NAN = _NUMBER + b"\x7e", _NUMBER + b"\x82", _NUMBER + b"\x83"
+_MINUS_INFINITY = _NUMBER + b"\x7e"
+_INFINITY = _NUMBER + b"\x82"
+NAN = _NUMBER + b"\x83"
 _MORE = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
 _LONG_TERM = b"\xfe"  # Smaller terms of a continued fraction take one byte.
 
@@ -53,7 +55,8 @@ _NEXT_STR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and b
 _NEXT_TUPLE = f"\x00\x00{_TUPLE.decode()}{_STR_TAG}"
 _BIG = struct.Struct(">Q")
 _TOP = 1 << 63
-_EPOCH, _UTC_EPOCH = datetime(1, 1, 1), datetime(1, 1, 1, tzinfo=UTC)
+_EPOCH = datetime(1, 1, 1)
+_UTC_EPOCH = datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
@@ -80,14 +83,18 @@ def encode_key(key: object, nested: bool = False) -> bytes:
 
 def _encode_other(key: Any, nested: bool) -> bytes:
     base = _base_type(type(key))
-    return _ENCODERS[base](key, nested) if base else encode_key(_convert_foreign(key), nested)
+    if base:
+        return _ENCODERS[base](key, nested)
+    return encode_key(_convert_foreign(key), nested)
 
 
 def _base_type(kind: Any) -> Any:
     """Return the key type whose equality `kind` has inherited, or None."""
     for base in kind.__mro__:
         if base in _ENCODERS:
-            return base if kind.__eq__ is base.__eq__ else None
+            if kind.__eq__ is base.__eq__:
+                return base
+            return None
     return None
 
 
@@ -101,7 +108,9 @@ def _convert_foreign(key: Any) -> Any:
         except NoPythonValue as error:
             raise _unsupported(key, f": {error}") from error
         # In a dict, a datetime64 is one key whatever its unit, and never the same key as a date.
-        return datetime.combine(plain, _EPOCH.time()) if type(plain) is date else plain
+        if type(plain) is date:
+            return datetime.combine(plain, _EPOCH.time())
+        return plain
     if isinstance(key, datetime) and hasattr(key, "nanosecond"):
         if key.nanosecond == 0:
             return key.to_pydatetime()  # type: ignore[attr-defined]
@@ -116,7 +125,9 @@ def _encode_int(key: int, nested: bool = False) -> bytes:
         return _INT64 + _BIG.pack(key + _TOP)
     magnitude = abs(key).to_bytes((abs(key).bit_length() + 7) // 8, "big")
     body = _BIG.pack(len(magnitude)) + magnitude
-    return _NUMBER + b"\x81" + body if key > 0 else _NUMBER + b"\x7f" + body.translate(_FLIP)
+    if key > 0:
+        return _NUMBER + b"\x81" + body
+    return _NUMBER + b"\x7f" + body.translate(_FLIP)
 
 
 def _encode_number(key: float | Decimal | Fraction, nested: bool) -> bytes:
@@ -126,9 +137,13 @@ def _encode_number(key: float | Decimal | Fraction, nested: bool) -> bytes:
     except ValueError:
         return NAN
     except OverflowError:
-        return _INFINITY if key > 0 else _MINUS_INFINITY
+        if key > 0:
+            return _INFINITY
+        return _MINUS_INFINITY
     floor, rest = divmod(numerator, denominator)
-    return _encode_int(floor) + _encode_fraction(rest, denominator) if rest else _encode_int(floor)
+    if rest:
+        return _encode_int(floor) + _encode_fraction(rest, denominator)
+    return _encode_int(floor)
 
 
 @lru_cache(maxsize=1024)
@@ -163,11 +178,15 @@ def _encode_decimal(key: Decimal, nested: bool) -> bytes:
 
 def _encode_str(key: str, nested: bool) -> bytes:
     body = str.encode(key, "utf-8", "surrogatepass")
-    return _STR + _nest(body) if nested else _STR + body
+    if nested:
+        return _STR + _nest(body)
+    return _STR + body
 
 
 def _encode_bytes(key: bytes, nested: bool) -> bytes:
-    return _BYTES + _nest(key) if nested else _BYTES + key
+    if nested:
+        return _BYTES + _nest(key)
+    return _BYTES + key
 
 
 def _nest(body: bytes) -> bytes:
@@ -235,7 +254,9 @@ def normalize_key(key: Any) -> Any:
         return tuple(map(normalize_key, key))
     if base is datetime:
         plain = datetime.combine(key, key.timetz()).replace(fold=0)
-        return plain if plain.utcoffset() is None or _depends_on_fold(plain) else _in_utc(plain)
+        if plain.utcoffset() is None or _depends_on_fold(plain):
+            return plain
+        return _in_utc(plain)
     if base is date:
         return date.fromordinal(key.toordinal())
     if base not in (float, Decimal, Fraction):
@@ -243,10 +264,14 @@ def normalize_key(key: Any) -> Any:
     try:
         exact = Fraction(*map(int, key.as_integer_ratio()))
     except (ValueError, OverflowError):
-        return math.nan if key != key else float(key)
+        if key != key:
+            return math.nan
+        return float(key)
     if exact.denominator == 1:
         return exact.numerator
-    return float(exact) if abs(exact) < _TOP and float(exact) == exact else exact
+    if abs(exact) < _TOP and float(exact) == exact:
+        return float(exact)
+    return exact
 
 
 def _in_utc(key: datetime) -> datetime:
@@ -264,7 +289,8 @@ def has_native_order(keys: Sequence[Any]) -> bool:
 
     This does not hold for NaNs, for types that are not keys, such as sets, or at clock changes if zones are mixed.
     """
-    zones, times = Zones(), list[datetime]()
+    zones = Zones()
+    times = list[datetime]()
     for items, kinds in levels(keys):
         bases = set(map(_base_type, kinds))
         if None in bases or any(kind.__lt__ is not _base_type(kind).__lt__ for kind in kinds):
@@ -290,7 +316,11 @@ def levels(keys: Sequence[Any]) -> Iterator[tuple[Sequence[Any], set[Any]]]:
 def _instances(base: type, items: Sequence[Any], kinds: set[Any]) -> Sequence[Any]:
     """Return the items that are instances of `base`. `kinds` has the types of all items."""
     matches = sum(issubclass(kind, base) for kind in kinds)
-    return items if matches == len(kinds) else list(filter(base.__instancecheck__, items)) if matches else ()
+    if matches == len(kinds):
+        return items
+    if not matches:
+        return ()
+    return list(filter(base.__instancecheck__, items))
 
 
 class Zones:
@@ -324,7 +354,9 @@ def by_instant(key: Any) -> Any:
     """Return the key with a fixed offset in place of each zone, which honors `fold`."""
     if isinstance(key, datetime) and (offset := key.utcoffset()) is not None:
         return key.replace(tzinfo=timezone(offset))
-    return tuple(map(by_instant, key)) if isinstance(key, tuple) else key
+    if isinstance(key, tuple):
+        return tuple(map(by_instant, key))
+    return key
 
 
 def are_decodable(keys: Sequence[Any], encoded: Any) -> bool:
@@ -338,7 +370,8 @@ def are_decodable(keys: Sequence[Any], encoded: Any) -> bool:
 
 def decode_key(data: bytes) -> Any:
     """Decode one decodable key."""
-    tag, body = data[:1], data[1:]
+    tag = data[:1]
+    body = data[1:]
     if tag == _TUPLE:
         return tuple(body[1:-2].decode("utf-8", "surrogatepass").split(_NEXT_STR))
     if tag == _STR:
@@ -350,7 +383,9 @@ def decode_key(data: bytes) -> Any:
     assert tag == _NUMBER, data
     if body[0] == 0x80:
         return int(_BIG.unpack(body[1:])[0]) - _TOP
-    return int.from_bytes(body[9:], "big") if body[0] == 0x81 else -int.from_bytes(body[9:].translate(_FLIP), "big")
+    if body[0] == 0x81:
+        return int.from_bytes(body[9:], "big")
+    return -int.from_bytes(body[9:].translate(_FLIP), "big")
 
 
 # The functions below produce the same bytes as `encode_key`, for a whole list at once.
@@ -369,7 +404,9 @@ def encode_keys(keys: Sequence[Any], nested: bool = False) -> Any:
 def encode_joined(keys: Sequence[str]) -> bytes | None:
     """Encode a list of strings as one byte string. Return None if a key contains the tag."""
     joined = (_STR_TAG + _STR_TAG.join(keys)).encode("utf-8", "surrogatepass")
-    return joined if np.count_nonzero(np.frombuffer(joined, np.uint8) == _STR[0]) == len(keys) else None
+    if np.count_nonzero(np.frombuffer(joined, np.uint8) == _STR[0]) == len(keys):
+        return joined
+    return None
 
 
 def joined_keys(joined: bytes, count: int) -> Any:
@@ -434,7 +471,9 @@ def _cut_cells(cells: Any, width: int) -> Any:
 def _encode_decimals(keys: Sequence[Decimal], nested: bool) -> Any:
     """Encode Decimals through a cache, since amounts repeat. It is keyed by text, because hashing a Decimal is slow."""
     texts = list(map(Decimal.__str__, keys))
-    return binary_column(list(map(_encode_decimal_text, texts))) if max(map(len, texts)) < _CACHED_CHARS else None
+    if max(map(len, texts)) < _CACHED_CHARS:
+        return binary_column(list(map(_encode_decimal_text, texts)))
+    return None
 
 
 @lru_cache(maxsize=16_384)
@@ -450,7 +489,10 @@ def _encode_datetimes(keys: Sequence[datetime], nested: bool) -> Any:
     zones = set(map(type, map(attrgetter("tzinfo"), keys)))
     if type(keys[0]) is not datetime or zones not in ({NoneType}, {timezone}):
         return None
-    tag, epoch = (_AWARE, _UTC_EPOCH) if timezone in zones else (_NAIVE, _EPOCH)
+    if timezone in zones:
+        tag, epoch = (_AWARE, _UTC_EPOCH)
+    else:
+        tag, epoch = (_NAIVE, _EPOCH)
     microseconds = map(floordiv, map(sub, keys, repeat(epoch)), repeat(_MICROSECOND))
     return fixed_width(_cells(tag, np.fromiter(microseconds, np.int64, len(keys))))
 
@@ -514,7 +556,9 @@ def decode_keys(column: Any) -> list[Any]:
     offsets = np.frombuffer(column.buffers()[1], np.int32, count + 1, 4 * column.offset)
     raw = np.frombuffer(column.buffers()[2], np.uint8)[offsets[0] : offsets[-1]]
     tags = raw[offsets[:-1] - offsets[0]]
-    tag = tags[:1].tobytes() if (tags == tags[0]).all() else b""
+    tag = b""
+    if (tags == tags[0]).all():
+        tag = tags[:1].tobytes()
     if tag == _STR and len(texts := str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)) == count:
         return texts
     if tag == _TUPLE:

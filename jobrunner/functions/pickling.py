@@ -162,7 +162,9 @@ def _record_layout(kind: Any) -> Layout | None:
 def _dict_reader(names: list[str]) -> Callable[[Any], Any]:
     def snapshot(value: Any) -> Any:
         state = value.__dict__
-        return (*state.values(),) if [*state] == names else (value,)
+        if [*state] == names:
+            return (*state.values(),)
+        return (value,)
 
     return snapshot
 
@@ -245,7 +247,8 @@ class RowPickler:
 
     def dump(self, value: Any) -> bytes:
         """Return the row for a snapshot of a value."""
-        pickler, written = self._pickler, self._written
+        pickler = self._pickler
+        written = self._written
         pickler.memo = self._memo
         try:
             pickler.dump(value)
@@ -261,7 +264,8 @@ class RowPickler:
         """Return a row for each value. Shared references are not preserved, so values must be immutable."""
         separated = [_SEPARATOR] * (2 * len(values) + 1)
         separated[1::2] = values
-        self._pickler.memo, self._pickler.fast = self._memo, True
+        self._pickler.memo = self._memo
+        self._pickler.fast = True
         try:
             self._pickler.dump(tuple(separated))
             rows = self._take_written().split(_PICKLED_SEPARATOR)[1:-1]
@@ -273,7 +277,9 @@ class RowPickler:
         if len(rows) == len(values):
             return rows
         # Retry each value alone, so that its row does not depend on its neighbors.
-        return [self.dump(values[0])] if len(values) == 1 else [self.dump_immutable([one])[0] for one in values]
+        if len(values) == 1:
+            return [self.dump(values[0])]
+        return [self.dump_immutable([one])[0] for one in values]
 
     def dump_snapshots(self, snapshots: Sequence[Any], kinds: Sequence[Any]) -> list[bytes]:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
@@ -299,14 +305,18 @@ def load_rows(rows: bytes | memoryview) -> list[Any]:
 
 def _reduce_zone(zone: ZoneInfo) -> Any:
     """Refer to the class, which is in the memo, instead of to one of its methods."""
-    return (ZoneInfo, (zone.key,)) if zone.key else zone.__reduce__()
+    if zone.key:
+        return (ZoneInfo, (zone.key,))
+    return zone.__reduce__()
 
 
 def _reduce_dateutil_zone(zone: Any) -> Any:
     """Refer to a zone by name if possible. Otherwise every row would hold its whole table of transitions."""
     gettz = sys.modules["dateutil.tz"].gettz
     name = repr(zone).rpartition("/zoneinfo/")[2].removesuffix("')")
-    return (_dateutil_zone, (name,)) if "(" not in name and gettz(name) is zone else zone.__reduce_ex__(3)
+    if "(" not in name and gettz(name) is zone:
+        return (_dateutil_zone, (name,))
+    return zone.__reduce_ex__(3)
 
 
 def _dateutil_zone(name: str) -> Any:
@@ -342,4 +352,6 @@ def _shown(value: Any) -> str:
 class _NumberingPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         is_shared = isinstance(value, type) and value in _shared
-        return (_shared_object, (_shared.index(value),)) if is_shared else NotImplemented
+        if is_shared:
+            return (_shared_object, (_shared.index(value),))
+        return NotImplemented

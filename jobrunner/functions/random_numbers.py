@@ -87,7 +87,10 @@ def importing_in_task(module: ModuleType) -> Iterator[None]:
 
 def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
     for value in values:
-        generator = value.bit_generator if type(value) is getattr(sys.modules.get(_NUMPY), "Generator", None) else value
+        if type(value) is getattr(sys.modules.get(_NUMPY), "Generator", None):
+            generator = value.bit_generator
+        else:
+            generator = value
         if is_generator(generator) and not global_generator_name(generator):
             yield generator
 
@@ -135,7 +138,9 @@ def global_generator_name(value: Any) -> str:
 
 def global_generator(module: str) -> Any:
     imported = importlib.import_module(module)
-    return imported.mtrand._rand if module == _NUMPY else imported._inst
+    if module == _NUMPY:
+        return imported.mtrand._rand
+    return imported._inst
 
 
 def _derive(base: object) -> int:
@@ -150,7 +155,8 @@ def _state(generator: Any) -> Any:
 
 
 def _reseed(generator: Any, state: bytes) -> None:
-    seed, kind = _derive(state), type(generator)
+    seed = _derive(state)
+    kind = type(generator)
     if isinstance(generator, random.Random):
         generator.seed(seed)
     elif hasattr(generator, "set_state"):

@@ -68,7 +68,9 @@ class RateLimiter:
     """One process's permits. `reserve` takes the number of calls that are wanted, and may block."""
 
     def __init__(self, rate: float, reserve: Callable[[int], Reservation], clock: Callable[[], float]) -> None:
-        self._interval_s, self._reserve, self._clock = interval_s(rate), reserve, clock
+        self._interval_s = interval_s(rate)
+        self._reserve = reserve
+        self._clock = clock
         self._late_s = LATE_S / min(rate, 1)
         self._misses = 0
         self._starts_at = -math.inf
@@ -102,5 +104,8 @@ class RateLimiter:
         if self._count and not self._used:
             self._misses += 1
         reservation = self._reserve(max(1, wanted))
-        self._starts_at, self._count = self._clock() + reservation.delay_s, reservation.count
-        self._next, self._used, self._is_ahead = 0, 0, False
+        self._starts_at = self._clock() + reservation.delay_s
+        self._count = reservation.count
+        self._next = 0
+        self._used = 0
+        self._is_ahead = False

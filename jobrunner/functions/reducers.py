@@ -72,9 +72,13 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
         """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
         refuse_field("reducer", self)
-        total, seen = None, False
+        total = None
+        seen = False
         for value in values:
-            total = self.take(key, total, value) if seen else self.start(key, value)
+            if seen:
+                total = self.take(key, total, value)
+            else:
+                total = self.start(key, value)
             seen = True
         if seen:
             yield key, self.finish(total)
@@ -217,7 +221,9 @@ def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
 
 def _exact_integers(value: Any) -> Any:
     """Convert an array to one of Python's ints, which have no limit. Return an int unchanged."""
-    return value.astype(object) if _numpy_kind(value) else value
+    if _numpy_kind(value):
+        return value.astype(object)
+    return value
 
 
 def _holds_only_ints(array: Any) -> bool:
@@ -320,8 +326,12 @@ def _exact(value: Any) -> Any:
     """Replace numpy's ints and floats with Python's, also inside tuples."""
     kind = type(value)
     if kind.__module__ == "numpy":
-        return value.item() if issubclass(kind, Number) and value.dtype.kind in "iuf" else value
-    return tuple(map(_exact, value)) if kind.__lt__ is tuple.__lt__ else value
+        if issubclass(kind, Number) and value.dtype.kind in "iuf":
+            return value.item()
+        return value
+    if kind.__lt__ is tuple.__lt__:
+        return tuple(map(_exact, value))
+    return value
 
 
 def _extreme(choose: Callable[..., Any], values: list[Any]) -> Any:
@@ -337,7 +347,9 @@ class Min(FieldReducer, frozen=True):
     """
 
     def fold(self, partials: list[Any]) -> Any:
-        return partials[0] if len(partials) == 1 else _extreme(min, partials)
+        if len(partials) == 1:
+            return partials[0]
+        return _extreme(min, partials)
 
     def merge(self, left: Any, right: Any) -> Any:
         return self.fold([left, right])
@@ -350,7 +362,9 @@ class Max(FieldReducer, frozen=True):
     """
 
     def fold(self, partials: list[Any]) -> Any:
-        return partials[0] if len(partials) == 1 else _extreme(max, partials)
+        if len(partials) == 1:
+            return partials[0]
+        return _extreme(max, partials)
 
     def merge(self, left: Any, right: Any) -> Any:
         return self.fold([left, right])

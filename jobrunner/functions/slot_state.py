@@ -150,7 +150,9 @@ class SlotState:
         result, error = self.loop.run(outcome())
         if error is not None:
             raise error
-        return self._iterate(result) if inspect.isasyncgen(result) else result
+        if inspect.isasyncgen(result):
+            return self._iterate(result)
+        return result
 
     def _iterate(self, items: AsyncIterator[Any]) -> Iterator[Any]:
         async def take() -> Any:
@@ -196,7 +198,8 @@ def new_slot() -> Iterator[None]:
 
 def _discard() -> None:
     global _state
-    state, _state = _state, None
+    state = _state
+    _state = None
     if state is not None:
         state.close()
 
@@ -206,7 +209,8 @@ def random_state_kept() -> Iterator[None]:
     """Save and restore the global random generators."""
     import numpy.random
 
-    python_state, numpy_state = random.getstate(), numpy.random.get_state(legacy=False)
+    python_state = random.getstate()
+    numpy_state = numpy.random.get_state(legacy=False)
     try:
         yield
     finally:

@@ -38,7 +38,8 @@ def cut_order(keys: Any, order: Any, cuts: Sequence[bytes], *, composite: bool) 
     if composite:  # Cuts must be escaped like the elements of composite keys.
         cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
     view = _Ordered(keys, order)
-    positions, start = [], 0
+    positions = []
+    start = 0
     for cut in cuts:
         start = bisect_left(view, cut, start)
         positions.append(start)

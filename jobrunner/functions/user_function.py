@@ -135,7 +135,9 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
     if result is None:
         return ()
     if type(result) is GeneratorType:
-        return result if _only_yields(result.gi_code) else _with_returned(result, part, counted)
+        if _only_yields(result.gi_code):
+            return result
+        return _with_returned(result, part, counted)
     if isinstance(result, _CALLING):
         return _until_exhausted(result)
     remedy = _remedy(result, counted=counted)
@@ -167,7 +169,10 @@ def _only_yields(code: CodeType) -> bool:
     """
     for before, one in pairwise(dis.get_instructions(code)):
         if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
-            source = before if one.opname == "RETURN_VALUE" and not one.is_jump_target else one
+            if one.opname == "RETURN_VALUE" and not one.is_jump_target:
+                source = before
+            else:
+                source = one
             if source.opname not in ("LOAD_CONST", "RETURN_CONST", "LOAD_COMMON_CONSTANT") or source.argrepr != "None":
                 return False
     return True
@@ -180,7 +185,9 @@ def _is_plain_generator(function: Any) -> bool:
 
 def _remedy(result: Any, *, counted: bool) -> str | None:
     """Return a suggested fix, or None if the result is valid."""
-    one = "`yield key`, or return [key]" if counted else "`yield key, value`, or return [(key, value)]"
+    one = "`yield key, value`, or return [(key, value)]"
+    if counted:
+        one = "`yield key`, or return [key]"
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
         return AWAIT_IT
     if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
@@ -192,7 +199,9 @@ def _remedy(result: Any, *, counted: bool) -> str | None:
     if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
         return f"for one write {one}"
     if isinstance(result, Mapping):
-        return "return list(it) for its keys" if counted else f"return its .items(); {_ONE_ROW}"
+        if counted:
+            return "return list(it) for its keys"
+        return f"return its .items(); {_ONE_ROW}"
     if isinstance(result, tuple) and (len(result) == 2 or (counted and result)):  # One pair, or two items?
         return f"for one write {one}; for several return a list of them"
     return None
@@ -205,7 +214,9 @@ def _until_exhausted(items: Iterable[Any]) -> Iterator[Any]:
         try:
             item = take()
         except StopIteration as end:
-            frame = end.__traceback__.tb_next if end.__traceback__ is not None else None
+            frame = None
+            if end.__traceback__ is not None:
+                frame = end.__traceback__.tb_next
             while frame is not None and frame.tb_next is not None:
                 frame = frame.tb_next
             if frame is None or frame.tb_frame.f_code.co_name == "__next__":  # The iterator itself is exhausted.
@@ -260,16 +271,16 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
     setup, close = (getattr(instance, name, None) for name in ("setup", "close"))
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     return UserFunction(
-        function_name(function),
-        instance.__call__ if inspect.isfunction(method) else instance,  # Saves a lookup per record.
-        None if setup is None else partial(call, setup),
-        None if close is None else partial(call, close),
-        _is_plain_generator(method),
-        is_batch(instance),
-        takes_blocks(instance),
-        takes_split(instance),
-        counted,
-        is_async(instance),
+        name=function_name(function),
+        call=instance.__call__ if inspect.isfunction(method) else instance,  # Saves a lookup per record.
+        setup=None if setup is None else partial(call, setup),
+        close=None if close is None else partial(call, close),
+        always_iterable=_is_plain_generator(method),
+        batch=is_batch(instance),
+        blocks=takes_blocks(instance),
+        whole=takes_split(instance),
+        counted=counted,
+        is_async=is_async(instance),
         per_task=takes_task(instance),
         stream=stream_of(instance),
     )
@@ -278,7 +289,9 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
 def _call_and_await(method: Callable[[], Any]) -> Any:
     result = method()
     is_pending = inspect.iscoroutine(result) or inspect.isasyncgen(result)
-    return slot_state().call_in_loop(lambda: result) if is_pending else result
+    if is_pending:
+        return slot_state().call_in_loop(lambda: result)
+    return result
 
 
 def _check_slot_setup(result: Any, function: Any) -> None:
@@ -294,7 +307,9 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
         return msgspec.structs.replace(function, limits=limits)
     if not limits.rate or limits.is_async_only:
         return function
-    call, limiter, progress = function.call, slot_state().limiter(limits), task().progress
+    call = function.call
+    limiter = slot_state().limiter(limits)
+    progress = task().progress
 
     def limited(record: Any) -> Any:
         while (delay_s := limiter.take()) != 0:
@@ -331,7 +346,9 @@ def forward(pair: tuple[Any, Any]) -> Iterator[tuple[Any, Any]]:
 
 def combiner_of(step: Any) -> Any:
     """Return a step's combiner: its built-in reducer or its combine function."""
-    return step.reduce if isinstance(step.reduce, BuiltinReducer) else step.combine
+    if isinstance(step.reduce, BuiltinReducer):
+        return step.reduce
+    return step.combine
 
 
 def prepare_map(step: Any) -> UserFunction:
@@ -344,4 +361,6 @@ def function_name(function: Any) -> str:
     """Return a function's display name, such as `words (wordcount.py:4)`."""
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None) or type(function).__qualname__
     code = getattr(function, "__code__", None)
-    return f"{name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})" if code else str(name)
+    if code:
+        return f"{name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"
+    return str(name)

@@ -37,7 +37,9 @@ if TYPE_CHECKING:
 
 # --- per-task resource requests: CPUs, memory and GPUs ---------------------------------------------------------------
 
-CPUS_MAX, GPUS_MAX, MEMORY_MAX = 10_000, 1_000, 1 << 50
+CPUS_MAX = 10_000
+GPUS_MAX = 1_000
+MEMORY_MAX = 1 << 50
 _SIZE = re.compile(r"\s*(?P<number>\d+(\.\d+)?)\s*(?P<unit>[a-z]*)\s*", re.IGNORECASE)
 _UNITS = {"": 1, "b": 1} | {
     name: base**power
@@ -71,10 +73,16 @@ def _gpus(gpus: object) -> int:
 
 def _bytes(memory: object) -> int:
     """Convert `memory`, a byte count or a string such as "4 GiB", to bytes."""
-    match = _SIZE.fullmatch(str(memory)) if isinstance(memory, int | str) and not isinstance(memory, bool) else None
-    unit = _UNITS.get(match["unit"].lower()) if match else None
+    match = None
+    if isinstance(memory, int | str) and not isinstance(memory, bool):
+        match = _SIZE.fullmatch(str(memory))
+    unit = None
+    if match:
+        unit = _UNITS.get(match["unit"].lower())
     try:
-        size = int(Decimal(match["number"]) * unit) if match and unit else 0
+        size = 0
+        if match and unit:
+            size = int(Decimal(match["number"]) * unit)
     except InvalidOperation:
         size = 0
     if not 1 << 20 <= size <= MEMORY_MAX:
@@ -187,7 +195,9 @@ def _calling_module() -> str:
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
         frame = frame.f_back
     name = str(frame.f_globals.get("__name__"))
-    return name if getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals else ""
+    if getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals:
+        return name
+    return ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,7 +281,8 @@ class JobDefinition:
             raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail' for a dataset; {fix}")
 
     def _check_outputs(self) -> None:
-        last, reason = self.chain[-1].reduce, output_format(self.output_format).rows_required()
+        last = self.chain[-1].reduce
+        reason = output_format(self.output_format).rows_required()
         if reason and not self._graph and isinstance(last, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
@@ -301,7 +312,9 @@ class JobDefinition:
     def _maps(self) -> list[list[Any]]:
         """Return the map functions of each step. The first has one for each input."""
         maps: list[list[Any]] = [[step.map] for step in self.chain]
-        return maps if self._graph else [[source.map for source in self.sources], *maps[1:]]
+        if self._graph:
+            return maps
+        return [[source.map for source in self.sources], *maps[1:]]
 
     def limits_of(self, number: int) -> CallLimits | None:
         """Return the limits on the map function of the step with this index, or None if it has none."""
@@ -312,7 +325,9 @@ class JobDefinition:
         if self.rate_limit is not None:
             has_async = any(is_async(function) for some in self._maps() for function in some)
             return CallLimits(concurrency, float(self.rate_limit), is_async_only=has_async)
-        return CallLimits(concurrency) if concurrency else None
+        if not concurrency:
+            return None
+        return CallLimits(concurrency)
 
     @property
     def keeps_processes(self) -> bool:
@@ -387,7 +402,8 @@ class JobDefinition:
         return isinstance(self.first.partition, TotalOrder) and self.has_uniform_inputs and not self._graph
 
     def _with_sampling(self) -> "tuple[tuple[StageNode, ...], tuple[Step, ...]]":
-        steps, stages = list(self.chain), dict[str, "StageNode"]()
+        steps = list(self.chain)
+        stages = dict[str, "StageNode"]()
         declared = len(steps)
         for stage in self._graph or self._linear_stages():
             is_sorted = stage.is_reduce and isinstance(steps[stage.step].partition, TotalOrder)
@@ -399,7 +415,8 @@ class JobDefinition:
     def _linear_stages(self) -> "tuple[StageNode, ...]":
         from jobrunner.spec.job import StageNode  # Workers import Job too, and do not need this.
 
-        steps, stages = self.chain, list[StageNode]()
+        steps = self.chain
+        stages = list[StageNode]()
         for number, step in enumerate(steps):
             prefix = f"{number + 1}-" if len(steps) > 1 else ""
             label = label_of(*([step.map] if number else [source.map for source in self.sources]), step.combine)
@@ -433,11 +450,19 @@ def _add_sampling(reduce: "StageNode", stages: "dict[str, StageNode]", steps: li
     from jobrunner.shuffle.repartition import ForwardRows, SampleKeys, merge_samples
     from jobrunner.spec.job import StageNode
 
-    step, number, name = steps[reduce.step], len(steps), reduce.name[:22]
+    step = steps[reduce.step]
+    number = len(steps)
+    name = reduce.name[:22]
     steps.append(Step(map=SampleKeys(isinstance(step.reduce, Distinct)), reduce=merge_samples))
-    folds = step.combine if isinstance(step.combine, BuiltinReducer) else None  # A function has already run.
+    # A function has already run.
+    folds = None
+    if isinstance(step.combine, BuiltinReducer):
+        folds = step.combine
     steps.append(Step(map=ForwardRows(by_range=True), reduce=step.reduce, combine=folds, sort_values=step.sort_values))
-    suffixes = [""] if len(reduce.parents) == 1 else [str(position + 1) for position in range(len(reduce.parents))]
+    if len(reduce.parents) == 1:
+        suffixes = [""]
+    else:
+        suffixes = [str(position + 1) for position in range(len(reduce.parents))]
     samples, ranges = (tuple(f"{name}.{role}{suffix}" for suffix in suffixes) for role in ("sample", "ranges"))
     cuts = f"{name}.cuts"
     for parent, sample in zip(reduce.parents, samples, strict=True):

@@ -59,7 +59,9 @@ class LocalJob:
     """
 
     def __init__(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
-        self._job, self._snapshot, self._code = job, snapshot, code
+        self._job = job
+        self._snapshot = snapshot
+        self._code = code
         self.isolated = Checkpoint(snapshot).isolated
         self.counters: Counter[str] = Counter()
         self.sealed: dict[AttemptId, OutputDone] = {}
@@ -140,7 +142,8 @@ def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, 
     clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
     built = prepare(job, request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
     job = request.applied_to(job)
-    local, committer = LocalJob(job, snapshot_of(job), built.blobs[built.plan.code]), committer_for(built.plan)
+    local = LocalJob(job, snapshot_of(job), built.blobs[built.plan.code])
+    committer = committer_for(built.plan)
     with sentinel(built.plan):
         try:
             committer.set_up()
@@ -166,8 +169,18 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
         if isinstance(original_error(error), bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
         failure, task = describe_failure(error), str(local.attempt.task) if local.attempt else None
-        record = failure.record if settings.attempt.show_record else ""
-        return JobError(failure.cause, failure.message, task, None, failure.traceback or None, failure.position, record)
+        record = ""
+        if settings.attempt.show_record:
+            record = failure.record
+        return JobError(
+            kind=failure.cause,
+            message=failure.message,
+            task=task,
+            attempt=None,
+            traceback=failure.traceback or None,
+            input=failure.position,
+            record=record,
+        )
     return None
 
 
@@ -180,22 +193,49 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobE
     try:
         committer.publish(Winners(winners, dict(sorted(without_phases(local.counters).items()))))
     except CommitRefused as error:
-        return None if committer.retract() == "published" else JobError("commit_refused", str(error))
+        if committer.retract() == "published":
+            return None
+        return JobError("commit_refused", str(error))
     return None
 
 
 def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStatus:
-    submit, labels = built.submit, built.submit.labels
+    submit = built.submit
+    labels = built.submit.labels
     stages = [
         StageStatus(
-            one.name, one.kind, one.tasks, local.done[one.name], 0, {}, edges=one.edges, label=labels.get(one.name, "")
+            name=one.name,
+            kind=one.kind,
+            tasks=one.tasks,
+            done=local.done[one.name],
+            running=0,
+            attempts={},
+            edges=one.edges,
+            label=labels.get(one.name, ""),
         )
         for one in submit.stages
     ]
-    files = [] if error else [file for done in local.sealed.values() for file in done.files]
+    if error:
+        files = []
+    else:
+        files = [file for done in local.sealed.values() for file in done.files]
     return JobStatus(
-        submit.job, submit.name, JobState.FAILED if error else JobState.COMMITTED, None, submit.output,
-        submit.submitted_ms, time.time_ns() // 1_000_000, stages, dict(sorted(local.counters.items())), error, True, 0,
-        submit.not_promised, user=submit.user, params=submit.params, command=submit.command, sources=submit.sources,
+        id=submit.job,
+        name=submit.name,
+        state=JobState.FAILED if error else JobState.COMMITTED,
+        waiting_for=None,
+        output=submit.output,
+        submitted_ms=submit.submitted_ms,
+        finished_ms=time.time_ns() // 1_000_000,
+        stages=stages,
+        counters=dict(sorted(local.counters.items())),
+        error=error,
+        cleaned_up=True,
+        version=0,
+        not_promised=submit.not_promised,
+        user=submit.user,
+        params=submit.params,
+        command=submit.command,
+        sources=submit.sources,
         written=OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files)),
-    )  # fmt: skip
+    )

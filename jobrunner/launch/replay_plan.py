@@ -26,7 +26,9 @@ def plan_replay(
 
     With `job`, its functions replace the submitted ones. Raises SpecError if it does not fit the plan.
     """
-    history = _history(plan, stores) if plan.stage(attempt.stage).edges else None
+    history = None
+    if plan.stage(attempt.stage).edges:
+        history = _history(plan, stores)
     if job is not None:
         plan, code = _with_code(plan, code, job, history)
     if plan.resume is None:
@@ -60,7 +62,8 @@ def _with_code(plan: JobPlan, code: bytes, job: JobDefinition, history: History 
             submitted = f"those of the submitted job: {', '.join(allowed) or 'none'}"
             raise SpecError(f"--code: found a job with the {what} {', '.join(found) or 'none'}, allowed: {submitted}")
     # The shipped files stay as they were submitted, since they may have come from the command line.
-    job, before = dataclasses.replace(job, files=(), archives=(), requirements=()), open_code(code)
+    job = dataclasses.replace(job, files=(), archives=(), requirements=())
+    before = open_code(code)
     snapshot = snapshot_of(job)
     bundle = open_code(pack_job(job, snapshot=snapshot))
     code = pack_code(replace(bundle, files=before.files, requirements=before.requirements))

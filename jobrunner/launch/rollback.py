@@ -57,7 +57,8 @@ class Checkpoint:
         for owner, name, iterator in self._iterators:  # An iterator cannot be rewound, so the task gets a copy.
             with contextlib.suppress(TypeError, DeprecationWarning):
                 setattr(owner, name, copy.copy(iterator))
-        settings, environment = read_settings(), dict(os.environ)
+        settings = read_settings()
+        environment = dict(os.environ)
         try:
             yield
         finally:
@@ -116,7 +117,9 @@ class Checkpoint:
             return [one for part in parts for one in (part.values() if type(part) is dict else [part])]
         if kind is FunctionType:
             parts = [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
-            return () if self._snapshot.is_named(value) else parts
+            if self._snapshot.is_named(value):
+                return ()
+            return parts
         if kind in (MethodType, BuiltinFunctionType):
             return [value.__self__, getattr(value, "__func__", None)]
         if issubclass(kind, type | ModuleType):

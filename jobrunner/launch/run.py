@@ -47,7 +47,8 @@ logger = logging.getLogger(__name__)
 
 _CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
 
-_NOTIFICATIONS_S, _POLL_S = 10.0, 0.05
+_NOTIFICATIONS_S = 10.0
+_POLL_S = 0.05
 _TOO_LATE = "too late"
 
 
@@ -67,7 +68,8 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     if launch["inline"]:
         from jobrunner.launch.inline import run_in_process
 
-        settings, request = resolve_settings(launch["settings"]), make_request(job, **options)
+        settings = resolve_settings(launch["settings"])
+        request = make_request(job, **options)
         status = run_in_process(job, request, settings, select_options(LaunchOptions, given))
         return result_for_python(status, "", is_resumable=False)
     if launch["cluster"] is not None:
@@ -79,7 +81,8 @@ def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
     from jobrunner.cluster.embedded import prefork_embedded
 
     if launch["ray"]:
-        settings, request = resolve_settings(launch["settings"]), make_request(job, **options)
+        settings = resolve_settings(launch["settings"])
+        request = make_request(job, **options)
         with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
             end = run_embedded(on_ray, built, notebook_progress())
         return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
@@ -135,7 +138,8 @@ def prepare_on_ray(
     from jobrunner.cluster.ray.job import RayRequest, start_job_cluster
     from jobrunner.submission.leftovers import clean_up_leftovers
 
-    launch, section = resolve_options(LaunchOptions, given), settings.cluster
+    launch = resolve_options(LaunchOptions, given)
+    section = settings.cluster
     workers = given.get("workers") or (section.workers if section.workers != ClusterSection().workers else None)
     section = msgspec.structs.replace(section, masters=given.get("masters") or section.masters)
     wanted = RayRequest(
@@ -250,7 +254,9 @@ def _follow(
         end = _wait_for_clean_up(handle)
         if end is None or end.state is not JobState.COMMITTED:
             raise
-        reason = interrupt.args[0] if interrupt.args else "interrupted"
+        reason = "interrupted"
+        if interrupt.args:
+            reason = interrupt.args[0]
         raise KeyboardInterrupt(
             f"{reason}, {_TOO_LATE}: job {end.id} is committed, its output is {end.output}"
         ) from None
@@ -258,9 +264,11 @@ def _follow(
 
 def _wait_for_notifications(handle: JobHandle) -> None:
     """Wait briefly for the masters to deliver the job's notifications, since they exit with this run."""
-    started, has_warned = time.monotonic(), False
+    started = time.monotonic()
+    has_warned = False
     while pending := handle.status().undelivered:
-        waited_s, names = time.monotonic() - started, " and ".join(pending)
+        waited_s = time.monotonic() - started
+        names = " and ".join(pending)
         if waited_s > _NOTIFICATIONS_S:
             logger.warning("job %s: could not notify %s", handle.id, names)
             return

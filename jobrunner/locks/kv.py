@@ -63,7 +63,10 @@ class KvStore:
 
     def _holds(self, compare: Compare) -> bool:
         item = self.items.get(compare.key)
-        modified, created, value = (item.modified, item.created, item.value) if item is not None else (0, 0, None)
+        if item is not None:
+            modified, created, value = (item.modified, item.created, item.value)
+        else:
+            modified, created, value = (0, 0, None)
         return (
             compare.modified in (None, modified)
             and compare.created in (None, created)
@@ -73,7 +76,10 @@ class KvStore:
     def _step(self, client: ClientId, step: KeyStep, staged: Staged, limits: LockLimits) -> KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
             raise Refused(f"a key has 1 to {limits.name_bytes_max} bytes")
-        before = staged[step.key] if step.key in staged else self.items.get(step.key)
+        if step.key in staged:
+            before = staged[step.key]
+        else:
+            before = self.items.get(step.key)
         if isinstance(step, Get):
             return before
         if isinstance(step, Delete):
@@ -84,9 +90,12 @@ class KvStore:
                           f"{limits.value_bytes_max}")  # fmt: skip
         revision = self.revision + 1
         item = KeyValue(
-            step.key, step.value, before.created if before else revision, revision,
-            client if step.ephemeral else ClientId(0),
-        )  # fmt: skip
+            key=step.key,
+            value=step.value,
+            created=before.created if before else revision,
+            modified=revision,
+            client=client if step.ephemeral else ClientId(0),
+        )
         staged[step.key] = item
         return item
 
@@ -133,7 +142,9 @@ class KvStore:
 
     def result_bytes(self, step: KeyStep) -> int:
         """Return the size of the key and value that a step would return now."""
-        return len(step.key.encode()) + len(step.value) if isinstance(step, Put) else _size(self.items.get(step.key))
+        if isinstance(step, Put):
+            return len(step.key.encode()) + len(step.value)
+        return _size(self.items.get(step.key))
 
     def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> Keys:
         """Return as many items as fit in `bytes_max` (at least one), sorted by key."""
@@ -194,7 +205,9 @@ class KvStore:
 
 
 def _size(item: KeyValue | None) -> int:
-    return len(item.key.encode()) + len(item.value) if item is not None else 0
+    if item is None:
+        return 0
+    return len(item.key.encode()) + len(item.value)
 
 
 def _change_bytes(change: KeyChange) -> int:

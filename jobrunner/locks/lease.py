@@ -44,7 +44,9 @@ class Lease:
             self._ended = True
         if self._ended:
             return LeaseState.LOST
-        return LeaseState.HELD if now < self._until else LeaseState.IN_DOUBT
+        if now < self._until:
+            return LeaseState.HELD
+        return LeaseState.IN_DOUBT
 
     def confirmed(self, *, sent_at: float, now: float) -> None:
         """Record the acknowledgement of a keepalive first sent at `sent_at`. A lost lease stays lost."""
@@ -59,4 +61,6 @@ class Lease:
         """Return the seconds until the state changes without a renewal, or 0 if it is LOST."""
         if self.state(now) is LeaseState.LOST:
             return 0.0
-        return self._until - now if now < self._until else self._until + self._grace_s - now
+        if now < self._until:
+            return self._until - now
+        return self._until + self._grace_s - now

@@ -57,7 +57,9 @@ class NamedLock:
         if self.job is not None:
             return False
         owners = [*self.holders.values(), *self.delays.values()]
-        return all(request.shared for request in owners) if shared else not owners
+        if shared:
+            return all(request.shared for request in owners)
+        return not owners
 
     def owner(self) -> str:
         """Describe the holder, else the failed holder, else the first waiter, for display."""
@@ -89,7 +91,14 @@ class NamedLocks:
         """Return Granted, Queued, or Busy if the client does not want to wait. Raises Refused."""
         self._check(operation, limits)
         lock = self.locks.get(operation.name) or NamedLock()
-        request = LockRequest(client, ticket, operation.shared, operation.delay_ms, owner, at_ms)
+        request = LockRequest(
+            client=client,
+            ticket=ticket,
+            shared=operation.shared,
+            delay_ms=operation.delay_ms,
+            owner=owner,
+            since_ms=at_ms,
+        )
         if not lock.waiters and lock.is_free(shared=operation.shared):
             self.locks[operation.name] = lock
             return Granted(self._grant(operation.name, lock, request, at_ms))
@@ -169,14 +178,19 @@ class NamedLocks:
         lock = self.locks.get(name)
         if lock is not None and lock.job is not None:
             raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
-        held = [request for request in lock.holders.values() if request.token == token] if lock is not None else []
+        if lock is not None:
+            held = [request for request in lock.holders.values() if request.token == token]
+        else:
+            held = []
         if lock is None or not held:
             raise Refused(f"lock {name} is not held under token {token}")
         request = held[0]
         ticket = (request.client, request.ticket)
         del lock.holders[ticket]
         self._forget_request(ticket)
-        self.forced = [*self.forced, Forced(name, request.owner, token, reason, at_ms)][-FORCED_KEPT_MAX:]
+        self.forced = [*self.forced, Forced(name=name, owner=request.owner, token=token, reason=reason, at_ms=at_ms)][
+            -FORCED_KEPT_MAX:
+        ]
         self._delay(name, lock, request, at_ms)
         self._grant_waiters(name, lock, at_ms)
 
@@ -203,12 +217,12 @@ class NamedLocks:
         for name in sorted(name for name in self.locks if name.startswith(prefix) and name > after):
             lock = self.locks[name]
             yield LockInfo(
-                name,
-                _owners(lock.holders, OWNERS_SHOWN_MAX),
-                _owners(lock.waiters, WAITERS_SHOWN_MAX),
-                len(lock.waiters),
-                _owners(lock.delays, OWNERS_SHOWN_MAX),
-                lock.job or "",
+                name=name,
+                holders=_owners(lock.holders, OWNERS_SHOWN_MAX),
+                waiters=_owners(lock.waiters, WAITERS_SHOWN_MAX),
+                waiting=len(lock.waiters),
+                delays=_owners(lock.delays, OWNERS_SHOWN_MAX),
+                job=lock.job or "",
             )
 
     # --- internals ---------------------------------------------------------------------------------------------------
@@ -245,6 +259,12 @@ class NamedLocks:
 
 def _owners(requests: dict[Ticket, LockRequest] | dict[Token, LockRequest], limit: int) -> list[LockOwner]:
     return [
-        LockOwner(request.owner, request.client, request.token, request.shared, request.since_ms)
+        LockOwner(
+            owner=request.owner,
+            client=request.client,
+            token=request.token,
+            shared=request.shared,
+            since_ms=request.since_ms,
+        )
         for request in islice(requests.values(), limit)
     ]

@@ -31,7 +31,7 @@ class LockService:
             return known
         self.clients.check_open(key, owner, ttl_ms, self.limits)
         id = ClientId(self._next_token())
-        self.clients.open(ClientSession(id, key, owner, ttl_ms, at_ms))
+        self.clients.open(ClientSession(id=id, key=key, owner=owner, ttl_ms=ttl_ms, opened_ms=at_ms))
         return id
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:

@@ -52,7 +52,9 @@ class SessionTable:
     def find_process(self, directory: str, process: str) -> WorkerSession | None:
         """Return this process's live session, or None. A process retries its registration if the response was lost."""
         session = self.live.get(self.by_directory.get(directory, SessionId(-1)))
-        return session if session is not None and session.process == process else None
+        if session is not None and session.process == process:
+            return session
+        return None
 
     def free_number(self, directory: str, wanted: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
         """Choose the id for a worker of this directory that requests worker-`wanted`.
@@ -67,7 +69,9 @@ class SessionTable:
         taken = {one.name for one in self.live.values() if one.directory != directory and not is_same_machine(one)}
         if before is not None and before.name not in taken:
             return before.name
-        return wanted if wanted not in taken else next(number for number in count() if number not in taken)
+        if wanted not in taken:
+            return wanted
+        return next(number for number in count() if number not in taken)
 
     def register(self, session: WorkerSession) -> WorkerSession | None:
         """Add a session. Return the live session of the same directory that it replaces, if any."""

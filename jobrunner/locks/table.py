@@ -52,7 +52,8 @@ class PackedWinners(Mapping[int, SealedOutput]):
 
     def add(self, partition: int, output: SealedOutput) -> None:
         """Add a winner. Raises ValueError if the partition has one."""
-        key, encoded = _encode(partition), _encode(output)
+        key = _encode(partition)
+        encoded = _encode(output)
         self._index(partition, len(self._data) + len(key), len(encoded))
         self._data += key + encoded
 
@@ -69,7 +70,8 @@ class PackedWinners(Mapping[int, SealedOutput]):
     def __getitem__(self, partition: int) -> SealedOutput:
         if partition not in self:
             raise KeyError(partition)
-        start, size = self._at[partition] >> _SIZE_BITS, self._at[partition] & _SIZE_MAX
+        start = self._at[partition] >> _SIZE_BITS
+        size = self._at[partition] & _SIZE_MAX
         return _decode(memoryview(self._data)[start : start + size])
 
     def __contains__(self, partition: object) -> bool:
@@ -109,7 +111,9 @@ def _map_head(count: int) -> bytes:
     """Return the msgpack header of a map with `count` items."""
     if count < 16:
         return bytes([0x80 | count])
-    return struct.pack(">BH", 0xDE, count) if count < 1 << 16 else struct.pack(">BI", 0xDF, count)
+    if count < 1 << 16:
+        return struct.pack(">BH", 0xDE, count)
+    return struct.pack(">BI", 0xDF, count)
 
 
 PartitionKey = tuple[JobId, StageName, int]
@@ -134,7 +138,9 @@ class LockTable:
 
     def winner(self, job: JobId, stage: StageName, partition: int) -> SealedOutput | None:
         winners = self.winners.get((job, stage))
-        return None if winners is None else winners.get(partition)
+        if winners is None:
+            return None
+        return winners.get(partition)
 
     def seal(self, job: JobId, stage: StageName, partition: int, output: SealedOutput) -> SealedOutput:
         """Make `output` the winner unless there already is one. Return the winner. Idempotent."""

@@ -41,7 +41,8 @@ def consensus_settings(settings: Settings) -> ConsensusSettings:
 
     An oversized message would crash every leader in turn.
     """
-    section, most = settings.raft, settings.limits.frame_bytes_max - _AROUND_BYTES
+    section = settings.raft
+    most = settings.limits.frame_bytes_max - _AROUND_BYTES
     values = {name: getattr(section, name) for name in ConsensusSettings.__struct_fields__ if name not in _OF_CLUSTER}
     values |= {name: min(values[name], most) for name in _SENT}
     return ConsensusSettings(
@@ -70,7 +71,8 @@ def preferred_leaders(section: ClusterSection) -> tuple[int, ...]:
 
 def check_new_group(section: ClusterSection, masters: int) -> None:
     """Raise SpecError if the consensus settings are unsafe or meaningless for a new group of `masters`."""
-    size, most = section.commit_quorum, majority(masters)
+    size = section.commit_quorum
+    most = majority(masters)
     found = f"cluster.commit_quorum: found {size}, allowed: 0 (a majority)"
     if size and section.consensus != "paxos":
         raise SpecError(f"{found}, unless cluster.consensus is paxos")

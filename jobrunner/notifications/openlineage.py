@@ -91,17 +91,18 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
         processing_type="BATCH", integration="JOBRUNNER", job_type="JOB", **_facet("JobTypeJobFacet", "2-0-4")
     )
     return RunEvent(
-        _TYPES[notification.event],
-        rfc3339(notification.at_ms),
-        LineageRun(str(uuid.UUID(int=job_number(status.id))), run),
-        LineageJob(namespace, status.name, {"jobType": kind}),
-        [dataset(url) for url in status.sources],
-        [_output(notification, status)],
+        event_type=_TYPES[notification.event],
+        event_time=rfc3339(notification.at_ms),
+        run=LineageRun(str(uuid.UUID(int=job_number(status.id))), run),
+        job=LineageJob(namespace, status.name, {"jobType": kind}),
+        inputs=[dataset(url) for url in status.sources],
+        outputs=[_output(notification, status)],
     )
 
 
 def _output(notification: Notification, status: JobStatus) -> LineageDataset:
-    output, written = dataset(status.output), status.written
+    output = dataset(status.output)
+    written = status.written
     if notification.event != "committed":
         return output
     statistics = OutputStatisticsFacet(

@@ -50,7 +50,8 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
         found = [one for one in notifications if (one.sink, one.event) == (sink, event)]
         if not found:
             return False  # Already recorded by an earlier leader.
-        one, failed = found[0], bool(problem)
+        one = found[0]
+        failed = bool(problem)
         if failed and one.tries + 1 < TRIES_MAX:
             notifications[notifications.index(one)] = msgspec.structs.replace(one, tries=one.tries + 1)
             return False

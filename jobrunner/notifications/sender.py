@@ -64,8 +64,12 @@ class NotificationSender:
         record: Callable[[Notification, str], Awaitable[None]],
         now: Callable[[], float],
     ) -> None:
-        self._sinks, self._outbox, self._leads = sinks, outbox, leads
-        self._execute, self._record, self._now = execute, record, now
+        self._sinks = sinks
+        self._outbox = outbox
+        self._leads = leads
+        self._execute = execute
+        self._record = record
+        self._now = now
         self._due: dict[Key, float] = {}
         self._sending: dict[tuple[JobId, str], asyncio.Task[None]] = {}
 
@@ -87,7 +91,8 @@ class NotificationSender:
 
     def _begin(self, session: aiohttp.ClientSession) -> None:
         """Start sending the notifications that are due."""
-        pending, now = self._outbox().pending, self._now()
+        pending = self._outbox().pending
+        now = self._now()
         busy = Counter(sink for _, sink in self._sending)
         if self._due:
             self._due = {key: due for key, due in self._due.items() if key[0] in pending}
@@ -135,10 +140,14 @@ class NotificationSender:
         """Make one delivery attempt. Return "" on success, or an error description that contains no secrets."""
         sink = self._sinks[notification.sink]
         try:
-            secret = await asyncio.to_thread(Path(sink.secret_file).read_text) if sink.secret_file else ""
+            secret = ""
+            if sink.secret_file:
+                secret = await asyncio.to_thread(Path(sink.secret_file).read_text)
             body, headers = await self._content(notification, sink, secret.strip())
             async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as response:
-                return "" if 200 <= response.status < 300 else f"HTTP status {response.status}"
+                if 200 <= response.status < 300:
+                    return ""
+                return f"HTTP status {response.status}"
         except UnknownJob:
             return "the job has been purged"
         except JobrunnerError as error:
@@ -164,7 +173,8 @@ class NotificationSender:
         headers = {"Content-Type": "application/json"}
         if sink.kind == "webhook":
             body = webhook.webhook_body(notification, status, sink.ui_url)
-            id, seconds = webhook.webhook_id(notification), int(time.time())
+            id = webhook.webhook_id(notification)
+            seconds = int(time.time())
             headers |= {"webhook-id": id, "webhook-timestamp": str(seconds)}
             if secret:
                 headers["webhook-signature"] = webhook.signature(secret, id, seconds, body)

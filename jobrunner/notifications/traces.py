@@ -21,7 +21,8 @@ from jobrunner.protocol.client import AttemptInfo, JobStatus, TaskColumns
 SLOWEST = 100  # Successful attempts per trace.
 _TEXT_MAX = 1_000
 _INTERNAL, _ERROR = 1, 2  # OTLP values of SPAN_KIND_INTERNAL and STATUS_CODE_ERROR.
-_JOB_SPAN, _DONE_SPAN = 1 << 63, 1 << 61
+_JOB_SPAN = 1 << 63
+_DONE_SPAN = 1 << 61
 _DONE = 2  # As in TaskColumns.
 
 Attributes = list[dict[str, object]]
@@ -67,17 +68,29 @@ class TraceBuilder:
         if _DONE not in state:
             return
         self._submitted_ms = columns.submitted_ms
-        began, ran = _numbers(columns.began_ms, "I"), _numbers(columns.ran_ms, "I")
+        began = _numbers(columns.began_ms, "I")
+        ran = _numbers(columns.ran_ms, "I")
         first = min(began if state.count(_DONE) == len(state) else compress(began, map(_DONE.__eq__, state)))
         last = max(map(int.__add__, began, ran))
         known = self._times.get(columns.stage, (first, last))
         self._times[columns.stage] = min(first, known[0]), max(last, known[1])
-        slower_than = self._slowest[-1].ran_ms if len(self._slowest) == SLOWEST else -1
+        if len(self._slowest) == SLOWEST:
+            slower_than = self._slowest[-1].ran_ms
+        else:
+            slower_than = -1
         slow = [row for row, ms in enumerate(ran) if ms > slower_than and state[row] == _DONE]
         if slow:
             worker = _numbers(columns.worker, "H")
-            runs = [_Run(ran[row], began[row], columns.offset + row, columns.stage, worker[row])
-                    for row in nlargest(SLOWEST, slow, key=ran.__getitem__)]  # fmt: skip
+            runs = [
+                _Run(
+                    ran_ms=ran[row],
+                    began_ms=began[row],
+                    partition=columns.offset + row,
+                    stage=columns.stage,
+                    worker=worker[row],
+                )
+                for row in nlargest(SLOWEST, slow, key=ran.__getitem__)
+            ]
             self._slowest = nlargest(SLOWEST, self._slowest + runs)
 
     def trace(self, status: JobStatus, ended_ms: int, failed: list[AttemptInfo]) -> bytes:
@@ -91,11 +104,22 @@ class TraceBuilder:
         )  # fmt: skip
         if error is not None:
             attributes.append(_attribute("error.type", error.kind))
-        outcome = SpanStatus(_ERROR, error.message[:_TEXT_MAX]) if error is not None else SpanStatus()
+        if error is not None:
+            outcome = SpanStatus(_ERROR, error.message[:_TEXT_MAX])
+        else:
+            outcome = SpanStatus()
         spans = [
-            Span(trace, f"{_JOB_SPAN:016x}", "", status.name, _nanoseconds(begun_ms), _nanoseconds(ended_ms),
-                 attributes, outcome)
-        ]  # fmt: skip
+            Span(
+                trace_id=trace,
+                span_id=f"{_JOB_SPAN:016x}",
+                parent_span_id="",
+                name=status.name,
+                start_time_unix_nano=_nanoseconds(begun_ms),
+                end_time_unix_nano=_nanoseconds(ended_ms),
+                attributes=attributes,
+                status=outcome,
+            )
+        ]
         spans += [
             self._stage_span(trace, stage.name, begun_ms, failed, {"kind": stage.kind, "tasks": stage.tasks})
             for stage in status.stages
@@ -117,8 +141,15 @@ class TraceBuilder:
         times += [time for one in failed if one.attempt.stage == stage for time in (one.began_ms, one.ended_ms) if time]
         times = times or [begun_ms]
         attributes = _attributes({f"stage.{name}": value for name, value in about.items()})
-        return Span(trace, f"{stage_span(stage):016x}", f"{_JOB_SPAN:016x}", stage, _nanoseconds(min(times)),
-                    _nanoseconds(max(times)), attributes)  # fmt: skip
+        return Span(
+            trace_id=trace,
+            span_id=f"{stage_span(stage):016x}",
+            parent_span_id=f"{_JOB_SPAN:016x}",
+            name=stage,
+            start_time_unix_nano=_nanoseconds(min(times)),
+            end_time_unix_nano=_nanoseconds(max(times)),
+            attributes=attributes,
+        )
 
 
 def _failed_span(trace: str, one: AttemptInfo) -> Span:
@@ -126,10 +157,15 @@ def _failed_span(trace: str, one: AttemptInfo) -> Span:
     attributes.append(_attribute("error.type", one.state))
     assert one.began_ms is not None
     return Span(
-        trace, f"{one.token:016x}", f"{stage_span(one.attempt.stage):016x}", _name(one.attempt),
-        _nanoseconds(one.began_ms), _nanoseconds(one.ended_ms or one.began_ms), attributes,
-        SpanStatus(_ERROR, one.message[:_TEXT_MAX]),
-    )  # fmt: skip
+        trace_id=trace,
+        span_id=f"{one.token:016x}",
+        parent_span_id=f"{stage_span(one.attempt.stage):016x}",
+        name=_name(one.attempt),
+        start_time_unix_nano=_nanoseconds(one.began_ms),
+        end_time_unix_nano=_nanoseconds(one.ended_ms or one.began_ms),
+        attributes=attributes,
+        status=SpanStatus(_ERROR, one.message[:_TEXT_MAX]),
+    )
 
 
 def _done_span(trace: str, status: JobStatus, run: _Run, begun_ms: int) -> Span:
@@ -137,8 +173,15 @@ def _done_span(trace: str, status: JobStatus, run: _Run, begun_ms: int) -> Span:
     stage = stage_span(run.stage)
     span = _DONE_SPAN | run.partition << 32 | stage & 0xFFFF_FFFF
     attributes = _attributes({"partition": run.partition, "worker": run.worker})
-    return Span(trace, f"{span:016x}", f"{stage:016x}", f"{run.stage}/{run.partition}", _nanoseconds(began),
-                _nanoseconds(began + run.ran_ms), attributes)  # fmt: skip
+    return Span(
+        trace_id=trace,
+        span_id=f"{span:016x}",
+        parent_span_id=f"{stage:016x}",
+        name=f"{run.stage}/{run.partition}",
+        start_time_unix_nano=_nanoseconds(began),
+        end_time_unix_nano=_nanoseconds(began + run.ran_ms),
+        attributes=attributes,
+    )
 
 
 def _name(attempt: AttemptId) -> str:

@@ -35,10 +35,16 @@ def webhook_id(notification: Notification) -> str:
 
 def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> bytes:
     """Return the JSON payload. `ui_url` is the base URL of the web UI, or ""."""
-    url = f"{ui_url.rstrip('/')}/?job={notification.job}" if ui_url else None
+    url = None
+    if ui_url:
+        url = f"{ui_url.rstrip('/')}/?job={notification.job}"
     view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
     webhook = Webhook(
-        f"job.{notification.event}", rfc3339(notification.at_ms), summary_line(notification, status), url, view
+        type=f"job.{notification.event}",
+        timestamp=rfc3339(notification.at_ms),
+        text=summary_line(notification, status),
+        url=url,
+        data=view,
     )
     body = msgspec.json.encode(webhook)
     if len(body) <= BYTES_MAX:
@@ -58,7 +64,9 @@ def summary_line(notification: Notification, status: JobStatus) -> str:
     """Summarize the event in one sentence."""
     seconds = max(0, notification.at_ms - status.submitted_ms) / 1000
     text = f"{status.name} {'runs' if notification.event == 'running' else notification.event} after {seconds:.1f} s"
-    return f"{text}: {status.error.message[:_TEXT_MAX]}" if status.error is not None else text
+    if status.error is not None:
+        return f"{text}: {status.error.message[:_TEXT_MAX]}"
+    return text
 
 
 def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:

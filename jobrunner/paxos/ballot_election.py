@@ -62,7 +62,15 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
     available = isinstance(role, Follower | Electing) and not me.has_live_leader()
     connected = isinstance(role, Preparing) or (isinstance(role, Electing) and role.connected_ms is not None)
     voters = tuple(me.voters.values())
-    reply = BallotReply(me.term, me.log.last_index, me.log.last_term, available, connected, voters, me.quorums.election)
+    reply = BallotReply(
+        term=me.term,
+        last_index=me.log.last_index,
+        last_term=me.log.last_term,
+        available=available,
+        quorum_connected=connected,
+        voters=voters,
+        election_quorum=me.quorums.election,
+    )
     me.send(sender, reply)
     if not available:
         return
@@ -118,7 +126,10 @@ def _rank(me: PaxosState, voters: Sequence[Member]) -> list[MemberId]:
     preferred = me.settings.preferred_leaders
 
     def key(voter: Member) -> tuple[int, int, MemberId]:
-        preference = preferred.index(voter.master_id) if voter.master_id in preferred else len(preferred)
+        if voter.master_id in preferred:
+            preference = preferred.index(voter.master_id)
+        else:
+            preference = len(preferred)
         return preference, voter.master_id, voter.id
 
     return [voter.id for voter in sorted(voters, key=key)]
@@ -162,7 +173,8 @@ def offer_handover(me: PaxosState, role: Leader) -> None:
 
     Unlike a transfer, an offer does not block proposals, because it fails for as long as the target lacks a quorum.
     """
-    settings, own = me.settings, me.members.get(me.member)
+    settings = me.settings
+    own = me.members.get(me.member)
     if not settings.preferred_leaders or own is None or own.master_id in settings.preferred_leaders:
         return
     if me.now_ms < me.handover_due_ms or role.transfer is not None:

@@ -31,7 +31,12 @@ class BallotReply(Report, frozen=True, tag=22):
     election_quorum: Count
 
     def __str__(self) -> str:
-        state = "quorum-connected" if self.quorum_connected else "available" if self.available else "busy"
+        if self.quorum_connected:
+            state = "quorum-connected"
+        elif self.available:
+            state = "available"
+        else:
+            state = "busy"
         return f"{Report.__str__(self)} {state}"
 
 

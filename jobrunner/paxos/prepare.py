@@ -164,5 +164,6 @@ def has_quorum(me: PaxosState, role: Preparing) -> bool:
 
 
 def _fetch(me: PaxosState, role: Preparing, donor: MemberId, position: suffix.Position) -> None:
-    role.donor, role.fetched_ms = donor, me.now_ms
+    role.donor = donor
+    role.fetched_ms = me.now_ms
     me.send(donor, Fetch(me.term, *position))

@@ -78,26 +78,37 @@ def spread_splits(
 
     If the files `are_records`, none is cut, empty ones count, and their number weighs as much as their size.
     """
-    per_file = sum(abs(file.bytes) for file in files.values()) // max(1, len(files)) + 1 if are_records else 0
+    per_file = 0
+    if are_records:
+        per_file = sum(abs(file.bytes) for file in files.values()) // max(1, len(files)) + 1
     pieces = [piece for number, file in files.items() if file.bytes or are_records for piece in _pieces(number, file)]
-    cuttable = set() if are_records else {n for n, file in files.items() if n not in uncut and not file.ranges}
+    if are_records:
+        cuttable = set()
+    else:
+        cuttable = {n for n, file in files.items() if n not in uncut and not file.ranges}
     left = sum(piece.length + per_file for piece in pieces)  # Includes `split`.
-    split, filled = list[FileRange](), 0
+    split = list[FileRange]()
+    filled = 0
     for done, whole in enumerate(pieces):
         piece = whole
         while True:
             target = -(-left // tasks)
-            room, slack = target - filled, target // _SLACK_SHARE
+            room = target - filled
+            slack = target // _SLACK_SHARE
             if piece.file in cuttable:
                 is_full = room <= slack
             else:
                 is_full = 2 * room < piece.length + per_file or (not cuttable and len(pieces) - done < tasks)
             if split and ((is_full and tasks > 1) or piece.start or len(split) >= files_max):
                 yield split
-                split, left, filled, tasks = [], left - filled, 0, max(1, tasks - 1)
+                split = []
+                left = left - filled
+                filled = 0
+                tasks = max(1, tasks - 1)
             elif piece.file in cuttable and piece.length > room + slack:
                 split.append(FileRange(piece.file, piece.start, room))
-                piece, filled = FileRange(piece.file, piece.start + room, piece.length - room), target
+                piece = FileRange(piece.file, piece.start + room, piece.length - room)
+                filled = target
             else:
                 break
         split.append(piece)
@@ -108,7 +119,9 @@ def spread_splits(
 def _pieces(number: int, file: InputFile) -> list[FileRange]:
     """Return a file as one range, or as the ranges of a compressed file that several tasks read."""
     size = abs(file.bytes)
-    return list(_equal_ranges(number, size, file.ranges)) if file.ranges else [FileRange(number, 0, size)]
+    if file.ranges:
+        return list(_equal_ranges(number, size, file.ranges))
+    return [FileRange(number, 0, size)]
 
 
 def _plan_stage_splits(
@@ -119,14 +132,17 @@ def _plan_stage_splits(
     `files` are sorted by input.
     """
     roots = [node for node in spec.stages if not node.parents]
-    splits, counts, limits = list[list[FileRange]](), dict[str, int](), dict[int, int]()
+    splits = list[list[FileRange]]()
+    counts = dict[str, int]()
+    limits = dict[int, int]()
     for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
         first = len(splits)
         for source in range(node.first_source, end):
             own = [split for split in source_splits(spec, source, files, settings.input, uncut) if split]
             if spec.first_splits and own:
                 count, records = spec.first_splits[source]
-                own, limits[len(splits) + count - 1] = own[:count], records
+                own = own[:count]
+                limits[len(splits) + count - 1] = records
             splits += own
         splits += [] if len(splits) > first else [[]]
         counts[node.name] = len(splits) - first
@@ -147,7 +163,8 @@ def source_splits(
         are_records = input_format(spec.sources[source].format).one_record_per_file
         return spread_splits(own, tasks, files_max=section.split_files_max, uncut=uncut, are_records=are_records)
     sizes = [abs(file.bytes) if file.source == source else 0 for file in files]  # An unknown size counts as 1 byte.
-    ranges, files_max = [file.ranges for file in files], section.split_files_max
+    ranges = [file.ranges for file in files]
+    files_max = section.split_files_max
     return plan_splits(sizes, split_bytes=section.split_bytes, files_max=files_max, uncut=uncut, ranges=ranges)
 
 
@@ -158,7 +175,8 @@ def _splits(ranges: Iterable[FileRange], split_bytes: int, files_max: int) -> It
         full = filled + file_range.length > split_bytes or len(split) >= files_max
         if split and (full or file_range.start):
             yield split
-            split, filled = [], 0
+            split = []
+            filled = 0
         split.append(file_range)
         filled += file_range.length
     yield split
@@ -280,16 +298,26 @@ def build_job(
 def _keeps(plan: JobPlan) -> Keeping | None:
     if plan.resume is not None and plan.resume.checkpoint:
         return Keeping.CHECKPOINT
-    return Keeping.WORKERS if plan.resume is not None and plan.resume.bytes_max else None
+    if plan.resume is not None and plan.resume.bytes_max:
+        return Keeping.WORKERS
+    return None
 
 
 def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
     """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
-    stages, parts, first_split = dict[str, StagePlan](), Counter[str](), 0
+    stages = dict[str, StagePlan]()
+    parts = Counter[str]()
+    first_split = 0
     for stage in plan.stages:
-        tasks = stages[stage.one_to_one[0]].tasks if stage.one_to_one else stage.tasks
-        tasks = len(splits[stage.name]) if stage.reads_splits else tasks
-        first_part = parts[stage.output] if stage.final and not stage.is_side else 0
+        if stage.one_to_one:
+            tasks = stages[stage.one_to_one[0]].tasks
+        else:
+            tasks = stage.tasks
+        if stage.reads_splits:
+            tasks = len(splits[stage.name])
+        first_part = 0
+        if stage.final and not stage.is_side:
+            first_part = parts[stage.output]
         stages[stage.name] = msgspec.structs.replace(
             stage, tasks=tasks, first_split=first_split * stage.reads_splits,
             first_partition=parts.total() * stage.final, first_part=first_part,
@@ -303,7 +331,9 @@ def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequ
 
 def _shortened(label: str) -> str:
     label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
-    return label if len(label) <= _LABEL_CHARS_MAX else f"{label[: _LABEL_CHARS_MAX - 3]}..."
+    if len(label) <= _LABEL_CHARS_MAX:
+        return label
+    return f"{label[: _LABEL_CHARS_MAX - 3]}..."
 
 
 def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
@@ -314,7 +344,9 @@ def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
 def _speculative_max(settings: Settings, tasks: int) -> int:
     """Return how many speculative attempts the job may start."""
     percent = settings.attempt.speculation_percent
-    return max(_SPECULATIVE_MIN, tasks * percent // 100) if percent else 0
+    if not percent:
+        return 0
+    return max(_SPECULATIVE_MIN, tasks * percent // 100)
 
 
 def build_plan(
@@ -330,7 +362,8 @@ def build_plan(
     brings_files: bool = False,
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
-    files, compression = listing.files, settings.output.compression
+    files = listing.files
+    compression = settings.output.compression
     splits, split_counts, split_limits = _plan_stage_splits(spec, files, settings, uncut)
     tasks_max = settings.limits.tasks_max
     if len(splits) > tasks_max and sum(spec.map_tasks) > tasks_max:
@@ -343,7 +376,10 @@ def build_plan(
     if spec.reducers > tasks_max:
         raise SpecError(f"reducers: found {spec.reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
     sources = input_plans(spec, settings)
-    regrouped = _regrouped_stages(spec) if settings.output.regroup_bytes else set()
+    if settings.output.regroup_bytes:
+        regrouped = _regrouped_stages(spec)
+    else:
+        regrouped = set()
     stages = _stage_plans(spec, build_stages(spec, split_counts, regrouped), settings, hash_version, cuts)
     has_side_partitions = bool(spec.named_outputs or (regrouped and sources[0].keeps_bad_records))
     if sources[0].keeps_bad_records:
@@ -439,10 +475,16 @@ def build_stages(spec: JobSpec, split_counts: Mapping[str, int], regrouped: Coll
     splits = 0
     for node in spec.stages:
         if node.is_reduce:
-            kind, edge_kind, tasks = TaskKind.REDUCE, EdgeKind.SHUFFLE, node.tasks or spec.reducers
+            kind = TaskKind.REDUCE
+            edge_kind = EdgeKind.SHUFFLE
+            tasks = node.tasks or spec.reducers
         else:
-            tasks = stages[node.parents[0]].tasks if node.parents else split_counts[node.name]
-            kind, edge_kind = TaskKind.MAP, EdgeKind.ONE_TO_ONE
+            if node.parents:
+                tasks = stages[node.parents[0]].tasks
+            else:
+                tasks = split_counts[node.name]
+            kind = TaskKind.MAP
+            edge_kind = EdgeKind.ONE_TO_ONE
         edges = [Edge(StageName(parent), edge_kind) for parent in node.parents]
         edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in node.broadcasts]
         stages[node.name] = StageSpec(
@@ -473,9 +515,13 @@ def _stage_plans(
             cuts=cuts if node.is_reduce and node.step == 0 else None,
         )
         shuffles |= dict.fromkeys((node.name, *node.parents) if node.is_reduce else (node.name,), shuffle)
-    plans, parts = [], Counter[str]()
+    plans = []
+    parts = Counter[str]()
     for node, stage in zip(spec.stages, stages, strict=True):
-        first_partition, first_part = (parts.total(), parts[stage.output]) if stage.final else (0, 0)
+        if stage.final:
+            first_partition, first_part = (parts.total(), parts[stage.output])
+        else:
+            first_partition, first_part = (0, 0)
         plans.append(
             StagePlan(*msgspec.structs.astuple(stage), step=node.step, shuffle=shuffles[node.name],
                       first_partition=first_partition, first_part=first_part)
@@ -570,7 +616,10 @@ def logged_bytes_max(limits: LimitsSection) -> int:
 
 
 def _with_blobs(plan: JobPlan, spools: "Spools | None") -> JobPlan:
-    blobs = {name: spool.hash for name, spool in spools.by_name.items()} if spools else {}
+    if spools:
+        blobs = {name: spool.hash for name, spool in spools.by_name.items()}
+    else:
+        blobs = {}
     return msgspec.structs.replace(plan, large_blobs=blobs, brings_files=plan.brings_files or bool(blobs))
 
 
@@ -582,7 +631,10 @@ def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: Limi
             "for large values in the functions' globals or closures, and ship them with files= instead; or raise the "
             "limit (--set limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
         )
-    sizes = {spool.hash: spool.size for spool in spools.by_name.values()} if spools else {}
+    if spools:
+        sizes = {spool.hash: spool.size for spool in spools.by_name.values()}
+    else:
+        sizes = {}
     if len(plan) > min(logged_bytes_max(limits), limits.job_bytes_max - len(code)):
         if spools:
             spools.check_room("input", len(plan))
@@ -604,7 +656,8 @@ def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHo
     """
     held: dict[DataHost, int] = {}
     for file_range in ranges:
-        of_file, end = extents.get(file_range.file, ()), file_range.start + file_range.length
+        of_file = extents.get(file_range.file, ())
+        end = file_range.start + file_range.length
         for position in range(bisect_right(of_file, file_range.start, key=_END), len(of_file)):
             extent = of_file[position]
             if extent.start >= end:
@@ -623,7 +676,8 @@ def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> Buil
     is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
     if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
         return built
-    blobs, submit = dict(built.blobs), built.submit
+    blobs = dict(built.blobs)
+    submit = built.submit
     for position, stage in enumerate(submit.stages):
         splits = range(stage.first_split, stage.first_split + stage.tasks) if stage.reads_splits and extents else ()
         blob = encode_locations(hosts_of_split(built.plan.splits[split], extents) for split in splits)

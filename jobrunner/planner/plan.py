@@ -51,7 +51,10 @@ class Splits(PlanValue, array_like=True, frozen=True):
 
     @classmethod
     def pack(cls, splits: Iterable[list[FileRange]]) -> "Splits":
-        ends, file, start, length = array("q"), array("q"), array("q"), array("q")
+        ends = array("q")
+        file = array("q")
+        start = array("q")
+        length = array("q")
         for split in splits:
             for file_range in split:
                 file.append(file_range.file)
@@ -182,7 +185,9 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
 
     def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
         """Return the location of the record that an attempt may reuse."""
-        return self.reusable[attempt.stage][attempt.partition] if attempt.stage in self.reusable else None
+        if attempt.stage in self.reusable:
+            return self.reusable[attempt.stage][attempt.partition]
+        return None
 
     @property
     def variables(self) -> tuple[str, ...]:
@@ -220,7 +225,9 @@ class JobPlan(CommitPlan, frozen=True):
     def source_of(self, split: int) -> int:
         """Return the index of the input that a split belongs to."""
         ranges = self.splits[split]
-        return self.inputs[ranges[0].file].source if ranges else 0
+        if not ranges:
+            return 0
+        return self.inputs[ranges[0].file].source
 
     def input_of(self, file: int) -> InputPlan:
         """Return the input plan for the file with this index."""
@@ -313,7 +320,10 @@ def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath,
         urls = [files[number].url for number in numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]]
         pairs = zip(min(urls).split("/"), max(urls).split("/"), strict=False)
         url = "/".join(part for part, _ in takewhile(lambda pair: pair[0] == pair[1], pairs)) or urls[0]
-        partitions = splits.reading(first, end) if len(firsts) > 1 else range(len(splits))
+        if len(firsts) > 1:
+            partitions = splits.reading(first, end)
+        else:
+            partitions = range(len(splits))
         paths.append(InputPath(shown_url(url), first, partitions.start, partitions.stop))
     return tuple(paths)
 

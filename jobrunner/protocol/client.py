@@ -115,7 +115,9 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
         _check_node(stage, splits)
         for edge in stage.edges:
             _check_edge(stage, edge, earlier)
-            expected = stage.tasks if edge.kind == EdgeKind.SHUFFLE else 1
+            expected = 1
+            if edge.kind == EdgeKind.SHUFFLE:
+                expected = stage.tasks
             if partitions.setdefault(edge.source, expected) != expected:
                 found = f"consumers that expect {partitions[edge.source]} and {expected} partitions"
                 raise SpecError(f"stage {edge.source}: found {found}, allowed: one partitioning")
@@ -315,7 +317,10 @@ class ExcludedWorker(Value, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        problem = self.reason if self.path is None else f"cannot access {self.path}: {self.reason}"
+        if self.path is None:
+            problem = self.reason
+        else:
+            problem = f"cannot access {self.path}: {self.reason}"
         return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
 
 

@@ -283,7 +283,10 @@ class LocksView(View, frozen=True):
 
 
 def locks_view(found: LockList) -> LocksView:
-    forced = [ForcedView(one.name, one.owner, one.token, one.reason, rfc3339(one.at_ms)) for one in found.forced]
+    forced = [
+        ForcedView(name=one.name, owner=one.owner, token=one.token, reason=one.reason, at=rfc3339(one.at_ms))
+        for one in found.forced
+    ]
     locks = [_lock_view(info, found.now_ms) for info in found.locks]
     return LocksView(locks, forced, found.locks[-1].name if found.more else None)
 
@@ -292,12 +295,23 @@ def _lock_view(info: LockInfo, now_ms: int) -> LockView:
     holders, waiters, delays = (
         [_owner_view(owner, now_ms) for owner in owners] for owners in (info.holders, info.waiters, info.delays)
     )
-    return LockView(info.name, mode_of(info), info.job or None, holders, info.waiting, waiters, delays)
+    return LockView(
+        name=info.name,
+        mode=mode_of(info),
+        job=info.job or None,
+        holders=holders,
+        waiting=info.waiting,
+        waiters=waiters,
+        delayed_by=delays,
+    )
 
 
 def _owner_view(owner: LockOwner, now_ms: int) -> OwnerView:
-    since, age = rfc3339(owner.since_ms), age_s(owner, now_ms)
-    return OwnerView(owner.owner, owner.client, owner.token or None, owner.shared, since, age)
+    since = rfc3339(owner.since_ms)
+    age = age_s(owner, now_ms)
+    return OwnerView(
+        owner=owner.owner, client=owner.client, token=owner.token or None, shared=owner.shared, since=since, age_s=age
+    )
 
 
 def mode_of(info: LockInfo) -> str:
@@ -305,7 +319,9 @@ def mode_of(info: LockInfo) -> str:
     if info.job:
         return "exclusive"
     if info.holders:
-        return "shared" if info.holders[0].shared else "exclusive"
+        if info.holders[0].shared:
+            return "shared"
+        return "exclusive"
     return "closed" if info.delays else "free"
 
 

@@ -27,7 +27,9 @@ def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = N
 def is_loopback(host: str) -> bool:
     """Return whether `host` denotes loopback on every machine, without a DNS lookup."""
     ip = ip_of(host)
-    return ip.is_loopback if ip else host.lower() == "localhost"
+    if ip:
+        return ip.is_loopback
+    return host.lower() == "localhost"
 
 
 def ui_address(section: WebSection) -> tuple[str, int] | None:

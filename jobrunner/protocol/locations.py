@@ -48,7 +48,9 @@ def encode_locations(splits: Iterable[Sequence[DataHost]]) -> bytes:
             if len(numbers) < _HOSTS_MAX or host in numbers:
                 row[position] = numbers.setdefault(host, len(numbers) + 1)
         rows += _ROW.pack(*row)
-    return zlib.compress(msgspec.msgpack.encode(SplitLocations(list(numbers), bytes(rows))), 1) if numbers else b""
+    if not numbers:
+        return b""
+    return zlib.compress(msgspec.msgpack.encode(SplitLocations(list(numbers), bytes(rows))), 1)
 
 
 def decode_locations(data: bytes) -> SplitLocations:

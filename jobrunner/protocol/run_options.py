@@ -72,7 +72,10 @@ def typed(json_type: Any, allowed: str, metavar: str = "") -> Kind:
 
 
 def integer(low: int, high: int | None = None) -> Kind:
-    allowed = f"an integer, at least {low}" if high is None else f"an integer from {low} to {high}"
+    if high is None:
+        allowed = f"an integer, at least {low}"
+    else:
+        allowed = f"an integer from {low} to {high}"
     return typed(Annotated[int, msgspec.Meta(ge=low, le=high)], allowed, "N")
 
 
@@ -94,12 +97,17 @@ def check_utf8(name: str, texts: Iterable[str]) -> None:
     """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
     bad = [text for text in texts if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
     if bad:
-        more = f" (and {len(bad) - 1} more)" if len(bad) > 1 else ""
+        more = ""
+        if len(bad) > 1:
+            more = f" (and {len(bad) - 1} more)"
         raise SpecError(f"{name}: found {bad[0]!r}{more}, allowed: names and text in UTF-8")
 
 
 def _parse_path(name: str, value: object) -> str:
-    path = os.fspath(value) if isinstance(value, PathLike) else value
+    if isinstance(value, PathLike):
+        path = os.fspath(value)
+    else:
+        path = value
     if not isinstance(path, str) or "\0" in path:
         raise _invalid(name, value, "a path or URL")
     return path
@@ -381,7 +389,10 @@ def resolve_options(group: type[Group], given: Mapping[str, object]) -> Group:
     for name, option in declared(group).items():
         value = given.get(name, option.default)
         is_default = value is option.default and not is_required(group, name)
-        resolved[name] = value if is_default else option.kind.parse(name, value)
+        if is_default:
+            resolved[name] = value
+        else:
+            resolved[name] = option.kind.parse(name, value)
     return cast(Group, resolved)
 
 
@@ -389,16 +400,22 @@ def takes_options(group: Any) -> Callable[[Function], Function]:
     """Expand a function's `**options` into the options of `group`, in its signature and its docstring."""
 
     def decorate(function: Function) -> Function:
-        signature, types = inspect.signature(function), get_type_hints(group)
+        signature = inspect.signature(function)
+        types = get_type_hints(group)
         parameters = [one for one in signature.parameters.values() if one.kind is not one.VAR_KEYWORD]
         lines = [inspect.cleandoc(function.__doc__ or ""), ""]
         width = max(map(len, types)) + 1
         for name, option in declared(group).items():
-            default = inspect.Parameter.empty if is_required(group, name) else option.default
+            if is_required(group, name):
+                default = inspect.Parameter.empty
+            else:
+                default = option.default
             parameters.append(
                 inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=types[name])
             )
-            note = f" Default: {option.default_text}." if option.default_text else ""
+            note = ""
+            if option.default_text:
+                note = f" Default: {option.default_text}."
             lines.append(f"{name + ':':<{width}} {option.help}{note}")
         function.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
         function.__doc__ = "\n".join(lines)

@@ -95,7 +95,9 @@ def mask_value(name: str, value: str) -> str:
 def mask_params(params: Mapping[str, str]) -> dict[str, str]:
     """Return the first PARAMS_MAX parameters by name, redacted for display."""
     shown = {name: mask_value(name, params[name]) for name in sorted(params)[:PARAMS_MAX]}
-    return shown if len(shown) == len(params) else {**shown, "...": f"{len(params) - len(shown)} more"}
+    if len(shown) == len(params):
+        return shown
+    return {**shown, "...": f"{len(params) - len(shown)} more"}
 
 
 def mask_command(arguments: Sequence[str]) -> str:
@@ -179,7 +181,10 @@ def _hidden_parts(value: str, shown: str) -> list[str]:
     start = len(first)
     for number, visible in enumerate(others, 1):
         is_last = number == len(others)
-        end = len(value) - len(visible) if is_last else value.find(visible, start)
+        if is_last:
+            end = len(value) - len(visible)
+        else:
+            end = value.find(visible, start)
         if end < start:
             break
         parts.append(value[start:end])
@@ -275,7 +280,10 @@ def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
     shown = 0  # The offset up to which `text` has been consumed.
     for match in _NAME.finditer(text):
         # An option without = may be a flag, such as -k or --sort-keys.
-        has_secret = _is_sure_name(match["option"]) if match["option"] else is_secret(match["name"])
+        if match["option"]:
+            has_secret = _is_sure_name(match["option"])
+        else:
+            has_secret = is_secret(match["name"])
         if match.start() >= shown and has_secret and (end := _end_of_value(text, match)) > match.end():
             parts += [text[shown : match.end()], HIDDEN]
             shown = end
@@ -305,4 +313,6 @@ def _end_of_value(text: str, name: re.Match[str]) -> int:
 
 
 def _shorten(text: str, chars_max: int) -> str:
-    return text if len(text) <= chars_max else f"{text[: chars_max - 3]}..."
+    if len(text) <= chars_max:
+        return text
+    return f"{text[: chars_max - 3]}..."

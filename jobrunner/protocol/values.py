@@ -65,7 +65,10 @@ class ResourceRequest(Value, frozen=True, omit_defaults=True):
 
     def __str__(self) -> str:
         """Format for display, such as "4 cpus, 8 GiB and 1 gpu"."""
-        parts = [f"{self.milli_cpus / 1000:g} cpu{'s' if self.milli_cpus != 1000 else ''}"] if self.milli_cpus else []
+        if self.milli_cpus:
+            parts = [f"{self.milli_cpus / 1000:g} cpu{'s' if self.milli_cpus != 1000 else ''}"]
+        else:
+            parts = []
         parts += [f"{self.memory_bytes / (1 << 30):.3g} GiB"] if self.memory_bytes else []
         parts += [f"{self.gpus} gpu{'s' if self.gpus > 1 else ''}"] if self.gpus else []
         return " and ".join([", ".join(parts[:-1]), parts[-1]] if len(parts) > 1 else parts)

@@ -226,17 +226,33 @@ def _lock_view(lock: ExternalLockStatus | None) -> ExternalLockView | None:
 
 
 def _time(unix_ms: int | None) -> str | None:
-    return None if unix_ms is None else rfc3339(unix_ms)
+    if unix_ms is None:
+        return None
+    return rfc3339(unix_ms)
 
 
 def _stage_view(stage: StageStatus, counters: dict[str, int]) -> StageView:
     attempts = {**dict.fromkeys(_ATTEMPT_KEYS, 0), **stage.attempts}
-    run_s, output = _quartiles(stage.run_times), stage.output or None
-    totals = msgspec.structs.asdict(stage_totals(stage.name, counters)) if stage.label else {}
+    run_s = _quartiles(stage.run_times)
+    output = stage.output or None
+    if stage.label:
+        totals = msgspec.structs.asdict(stage_totals(stage.name, counters))
+    else:
+        totals = {}
     return StageView(
-        stage.name, stage.kind, stage.tasks, stage.done, stage.running, attempts, run_s, stage.edges, output,
-        reused=counters.get(reused_counter(stage.name), 0), label=stage.label or None, **totals,
-    )  # fmt: skip
+        name=stage.name,
+        kind=stage.kind,
+        tasks=stage.tasks,
+        done=stage.done,
+        running=stage.running,
+        attempts=attempts,
+        run_s=run_s,
+        edges=stage.edges,
+        output=output,
+        reused=counters.get(reused_counter(stage.name), 0),
+        label=stage.label or None,
+        **totals,
+    )
 
 
 def _quartiles(run_times: Sequence[int]) -> QuartilesView | None:
@@ -346,7 +362,13 @@ def history_view(of: str, history: JobHistory) -> HistoryView:
         )
         for event in history.events
     ]
-    return HistoryView(of, history.now, events, history.dropped, history.events[-1].number if history.more else None)
+    return HistoryView(
+        of=of,
+        now=history.now,
+        events=events,
+        dropped=history.dropped,
+        next=history.events[-1].number if history.more else None,
+    )
 
 
 class PartView(View, frozen=True):
@@ -374,11 +396,19 @@ class PartsView(View, frozen=True):
 
 def part_views(winners: Iterable[Winner]) -> list[PartView]:
     return [
-        PartView(file.file, file.output, winner.partition, winner.attempt, winner.token, file.records, file.bytes,
-                 file.checksum)
+        PartView(
+            name=file.file,
+            output=file.output,
+            partition=winner.partition,
+            attempt=winner.attempt,
+            token=winner.token,
+            records=file.records,
+            bytes=file.bytes,
+            checksum=file.checksum,
+        )
         for winner in winners
         for file in winner.files
-    ]  # fmt: skip
+    ]
 
 
 class ColumnsOfTasks(View, frozen=True):
@@ -412,7 +442,9 @@ class ColumnsView(View, frozen=True):
 
 def columns_view(found: TaskColumns) -> ColumnsView:
     columns = msgspec.convert(found, ColumnsOfTasks, from_attributes=True)
-    return ColumnsView(found.stage, found.offset, found.tasks, rfc3339(found.submitted_ms), columns)
+    return ColumnsView(
+        stage=found.stage, from_=found.offset, tasks=found.tasks, began_at=rfc3339(found.submitted_ms), columns=columns
+    )
 
 
 # --- change feed -----------------------------------------------------------------------------------------------------

@@ -180,9 +180,11 @@ class BlockOffer(Value, frozen=True):
 def written_counters(item: MapDone | OutputDone | BlockOffer) -> dict[str, int]:
     """Return the counters that add a finished task to the totals of its stage."""
     if isinstance(item, OutputDone):
-        rows, size = sum(file.records for file in item.files), sum(file.bytes for file in item.files)
+        rows = sum(file.records for file in item.files)
+        size = sum(file.bytes for file in item.files)
     else:
-        rows, size = item.rows, item.bytes
+        rows = item.rows
+        size = item.bytes
     return total_counters(item.attempt.stage, item.counters, rows=rows, bytes=size)
 
 

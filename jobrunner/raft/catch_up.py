@@ -49,7 +49,13 @@ def next_request(me: RaftState) -> PreVoteRequest:
 def reject_with_missing_data(me: RaftState, request: PreVoteRequest) -> PreVoteReply:
     """Reject the pre-vote of a lagging member, attaching the data after the last entry that both logs may share."""
     position = suffix.Position(request.last_index, request.last_term, request.snapshot_index, request.offset)
-    return PreVoteReply(request.term, False, suffix.read_piece(me, position), me.log.last_index, me.log.last_term)
+    return PreVoteReply(
+        term=request.term,
+        granted=False,
+        missing=suffix.read_piece(me, position),
+        last_index=me.log.last_index,
+        last_term=me.log.last_term,
+    )
 
 
 def record_donor(me: RaftState, sender: MemberId, request: PreVoteRequest) -> None:
@@ -74,4 +80,6 @@ def copy_from_donor(me: RaftState, reply: PreVoteReply) -> PreVoteRequest | None
     if suffix.replaces_entries(me, reply.missing):
         me.enter_term(me.term + 1)
     position = suffix.add_piece(me, reply.missing)
-    return PreVoteRequest(me.term + 1, *position) if position is not None else None
+    if position is None:
+        return None
+    return PreVoteRequest(me.term + 1, *position)

@@ -40,7 +40,9 @@ def tally(votes: Mapping[MemberId, bool], voters: Collection[MemberId]) -> VoteR
     needed = majority(len(voters))
     if granted >= needed:
         return VoteResult.WON
-    return VoteResult.LOST if len(voters) - refused < needed else VoteResult.PENDING
+    if len(voters) - refused < needed:
+        return VoteResult.LOST
+    return VoteResult.PENDING
 
 
 def may_campaign(me: RaftState) -> bool:
@@ -58,7 +60,10 @@ def may_campaign(me: RaftState) -> bool:
 
 def pre_vote_recipients(me: RaftState) -> list[MemberId]:
     """Return the recipients of a pre-vote request: voters for their votes, and donors for their entries."""
-    voters = [voter for voter in me.voters if voter != me.member] if may_campaign(me) else []
+    if may_campaign(me):
+        voters = [voter for voter in me.voters if voter != me.member]
+    else:
+        voters = []
     return voters + [donor for donor in catch_up.donors(me) if donor not in voters]
 
 
@@ -186,7 +191,8 @@ def _copy_from_donor(me: RaftState, role: PreCandidate, sender: MemberId, reply:
     if request is not None:
         me.send(sender, request)
     if request is not None or me.installing:
-        role.donor, role.donor_end = sender, end
+        role.donor = sender
+        role.donor_end = end
         role.deadline_ms = me.election_deadline()
 
 

@@ -33,10 +33,14 @@ class PreVoteReply(Message, frozen=True, tag=2):
 
     @property
     def append(self) -> Append | None:
-        return self.missing if isinstance(self.missing, Append) else None
+        if not isinstance(self.missing, Append):
+            return None
+        return self.missing
 
     def __str__(self) -> str:
-        missing = f": lacks {self.missing}" if self.missing is not None else ""
+        missing = ""
+        if self.missing is not None:
+            missing = f": lacks {self.missing}"
         return f"PreVoteReply term={self.term} {'granted' if self.granted else 'refused'}{missing}"
 
 

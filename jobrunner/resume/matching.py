@@ -89,7 +89,16 @@ class History(msgspec.Struct):
                             self.environments[record.id] = record.values
                         case FinishedTask():
                             is_complete = names.issuperset(record.files)
-                            self.tasks.append(KeptTask(record, store.url, journal, offset, len(line), is_complete))
+                            self.tasks.append(
+                                KeptTask(
+                                    record=record,
+                                    store=store.url,
+                                    journal=journal,
+                                    offset=offset,
+                                    length=len(line),
+                                    is_complete=is_complete,
+                                )
+                            )
                         case None:
                             self.damaged += 1
 
@@ -104,8 +113,12 @@ class History(msgspec.Struct):
 
 
 def _source_of(run: Run, stage: StagePlan, partition: int) -> int | None:
-    ranges = run.splits[stage.first_split + partition] if stage.reads_splits else None
-    return run.inputs[ranges[0].file].source if ranges else None
+    ranges = None
+    if stage.reads_splits:
+        ranges = run.splits[stage.first_split + partition]
+    if not ranges:
+        return None
+    return run.inputs[ranges[0].file].source
 
 
 def _fingerprints(run: Run) -> Callable[[str, int | None], Fingerprint | None]:
@@ -121,12 +134,15 @@ def _has_version(file: InputFile) -> bool:
 
 
 def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
-    return fingerprint.frame if ignores_code else fingerprint.parts
+    if ignores_code:
+        return fingerprint.frame
+    return fingerprint.parts
 
 
 def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
     """Return the key of each task, by stage."""
-    find, keys = _fingerprints(run), dict[str, list[str]]()
+    find = _fingerprints(run)
+    keys = dict[str, list[str]]()
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
 
     @cache
@@ -170,11 +186,17 @@ class StageMatch(msgspec.Struct):
 
 class _Matcher:
     def __init__(self, run: Run, history: History, *, ignores_code: bool) -> None:
-        self._run, self._history, self._ignores_code = run, history, ignores_code
+        self._run = run
+        self._history = history
+        self._ignores_code = ignores_code
         runs = {**history.runs, "": run}
         self._exact_keys = {id: task_keys(one) for id, one in runs.items()}
-        used = {id: task_keys(one, ignores_code=True) for id, one in runs.items()} if ignores_code else self._exact_keys
-        self._keys, self._earlier_keys = used[""], {id: used[id] for id in history.runs}
+        if ignores_code:
+            used = {id: task_keys(one, ignores_code=True) for id, one in runs.items()}
+        else:
+            used = self._exact_keys
+        self._keys = used[""]
+        self._earlier_keys = {id: used[id] for id in history.runs}
         self._authors = {
             (id, one.stage, partition): one.job
             for id, earlier in history.runs.items()
@@ -190,7 +212,8 @@ class _Matcher:
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._doubtful: set[str] = set()  # The stages that may have read files unobserved, and their descendants.
-        self._fingerprint, self._latest_fingerprint = _fingerprints(run), _fingerprints(history.latest)
+        self._fingerprint = _fingerprints(run)
+        self._latest_fingerprint = _fingerprints(history.latest)
         self._changed = {
             id: {name for name in {*run.values, *one.values} if run.values.get(name) != one.values.get(name)}
             for id, one in history.runs.items()
@@ -198,7 +221,9 @@ class _Matcher:
 
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage, after those of its parents."""
-        keys, kept, result = self._keys[stage.name], self._kept.get(stage.name, {}), StageMatch()
+        keys = self._keys[stage.name]
+        kept = self._kept.get(stage.name, {})
+        result = StageMatch()
         inherited = set[str]().union(*(self._reads[edge.source] for edge in stage.edges))
         reads = self._reads[stage.name] = set(inherited)
         result.opened = result.opened.union(*(self._opened[edge.source] for edge in stage.edges))
@@ -208,7 +233,10 @@ class _Matcher:
             self._doubtful.add(stage.name)
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         for partition, key in enumerate(keys):
-            reason = "they did not finish" if key in planned else self._difference(stage, partition)
+            if key in planned:
+                reason = "they did not finish"
+            else:
+                reason = self._difference(stage, partition)
             for task in kept.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
@@ -221,7 +249,8 @@ class _Matcher:
                 elif (other := self._other_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
                 elif not other or result.authors.get(partition) != "":  # The current code's output is preferred.
-                    result.reusable[partition], result.authors[partition] = task, other
+                    result.reusable[partition] = task
+                    result.authors[partition] = other
             if key not in kept:
                 reads.update(*self._changed.values())
             if partition not in result.reusable:
@@ -230,33 +259,41 @@ class _Matcher:
 
     def _other_code(self, task: KeptTask, partition: int) -> str:
         """Return the job whose code produced a record or its input, or "" if that code is the current one."""
-        run, attempt = task.record.run, task.record.report.attempt
+        run = task.record.run
+        attempt = task.record.report.attempt
         if job := self._authors.get((run, attempt.stage, attempt.partition)):
             return job
         is_same = (
             self._exact_keys[run][attempt.stage][attempt.partition] == self._exact_keys[""][attempt.stage][partition]
         )
-        return "" if is_same and attempt.stage not in self._mixed[run] else self._history.runs[run].job
+        if is_same and attempt.stage not in self._mixed[run]:
+            return ""
+        return self._history.runs[run].job
 
     def _objection(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
 
         The values that ancestors read count too, because they can change the order of rows, which digests ignore.
         """
-        record, changed = task.record, self._changed[task.record.run]
+        record = task.record
+        changed = self._changed[task.record.run]
         if names := changed.intersection(record.reads) or changed & inherited:
             return _changed(names)
-        earlier, run = self._history.runs[record.run], self._run
+        earlier = self._history.runs[record.run]
+        run = self._run
         if (earlier.classes, earlier.memo_classes) != (run.classes[: len(earlier.classes)], run.memo_classes):
             return "the job's classes changed"
         if POSITION in record.reads and record.report.attempt.partition != partition:
             return "they depend on their task number, which changed"
-        return "" if task.is_complete else "their output was deleted to free space"
+        if task.is_complete:
+            return ""
+        return "their output was deleted to free space"
 
     def _difference(self, stage: StagePlan, partition: int) -> str:
         """Return why no earlier run had this task."""
         source = _source_of(self._run, stage, partition)
-        now, before = self._fingerprint(stage.name, source), self._latest_fingerprint(stage.name, source)
+        now = self._fingerprint(stage.name, source)
+        before = self._latest_fingerprint(stage.name, source)
         if now is None or before is None:
             return "the stage or its input is new"
         if _code(now, ignores_code=self._ignores_code) != _code(before, ignores_code=self._ignores_code):
@@ -290,7 +327,8 @@ class _Matcher:
 
 def _mixed_stages(run: Run) -> set[str]:
     """Return the stages of a run that read output of earlier code, directly or not."""
-    kept, mixed = {one.stage for one in run.earlier_code}, set[str]()
+    kept = {one.stage for one in run.earlier_code}
+    mixed = set[str]()
     for stage in run.stages:
         if any(edge.source in kept or edge.source in mixed for edge in stage.edges):
             mixed.add(stage.name)
@@ -298,7 +336,9 @@ def _mixed_stages(run: Run) -> set[str]:
 
 
 def _files(task: KeptTask) -> list[OutputFile]:
-    return task.record.report.files if isinstance(task.record.report, OutputDone) else []
+    if not isinstance(task.record.report, OutputDone):
+        return []
+    return task.record.report.files
 
 
 def _widened(task: KeptTask) -> set[tuple[str, str]]:
@@ -308,7 +348,9 @@ def _widened(task: KeptTask) -> set[tuple[str, str]]:
 
 def _changed(names: Iterable[str]) -> str:
     names = sorted(names)
-    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    more = ""
+    if len(names) > _NAMED_MAX:
+        more = f" and {len(names) - _NAMED_MAX} more"
     return f"{', '.join(names[:_NAMED_MAX])}{more} changed"
 
 
@@ -344,7 +386,8 @@ def keep_splits(
     read = [one.file for split in run.splits for one in split]
     numbers = {_identity(run.inputs[number]): number for number in read if _has_version(run.inputs[number])}
     ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
-    find, earlier_finds = _fingerprints(run), {id: _fingerprints(one) for id, one in history.runs.items()}
+    find = _fingerprints(run)
+    earlier_finds = {id: _fingerprints(one) for id, one in history.runs.items()}
     files: dict[int, InputFile] = {}
     taken: dict[int, list[FileRange]] = {}
     kept: dict[str, list[list[FileRange]]] = {}
@@ -354,7 +397,8 @@ def keep_splits(
         if stage is None or not task.is_complete:
             continue
         source = _source_of(earlier, stage, attempt.partition)
-        now, before = find(stage.name, source), earlier_finds[earlier.run](stage.name, source)
+        now = find(stage.name, source)
+        before = earlier_finds[earlier.run](stage.name, source)
         old = earlier.splits[stage.first_split + attempt.partition]
         split = [replace(one, file=numbers.get(_identity(earlier.inputs[one.file]), -1)) for one in old]
         if (
@@ -402,7 +446,8 @@ def _fill(
 
 def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileRange]:
     """Yield the parts of a byte range that are not taken."""
-    start, end = whole.start, whole.start + whole.length
+    start = whole.start
+    end = whole.start + whole.length
     overlapping = _overlapping(whole, taken)
     for one in overlapping:
         if one.start > start:

@@ -70,7 +70,9 @@ class FinishedTask(Record, frozen=True):
 
     @property
     def files(self) -> tuple[str, ...]:
-        return (self.block, *self.parts) if self.block else self.parts
+        if self.block:
+            return (self.block, *self.parts)
+        return self.parts
 
 
 _encode = msgspec.json.Encoder().encode
@@ -97,17 +99,29 @@ def run_of(plan: JobPlan) -> Run:
     values[BAD_RECORD_POLICY] = digest([(source.bad_records, source.on_error) for source in plan.sources])
     values |= zip(SEEDS, map(str, plan.seeds), strict=False)
     return Run(
-        resume.run, plan.job, shown_url(plan.output.url), list(map(_without_secrets, plan.inputs)), plan.splits,
-        plan.stages, resume.fingerprints, values, plan.seeds, resume.classes, resume.memo_classes, resume.slots,
-        plan.output.earlier_code,
-    )  # fmt: skip
+        run=resume.run,
+        job=plan.job,
+        output=shown_url(plan.output.url),
+        inputs=list(map(_without_secrets, plan.inputs)),
+        splits=plan.splits,
+        stages=plan.stages,
+        fingerprints=resume.fingerprints,
+        values=values,
+        seeds=plan.seeds,
+        classes=resume.classes,
+        memo_classes=resume.memo_classes,
+        slots=resume.slots,
+        earlier_code=plan.output.earlier_code,
+    )
 
 
 def _without_secrets(file: InputFile) -> InputFile:
     if file.split is not None:
         return msgspec.structs.replace(file, split=hashlib.sha256(file.split).digest())
     shown = shown_url(file.url)
-    return file if shown == file.url else msgspec.structs.replace(file, url=f"{shown}#{digest(file.url)}")
+    if shown == file.url:
+        return file
+    return msgspec.structs.replace(file, url=f"{shown}#{digest(file.url)}")
 
 
 def encode_records(*records: Record) -> bytes:
@@ -138,7 +152,8 @@ def journal_lines(journal: bytes) -> Iterator[tuple[int, bytes]]:
 
 def find_task(journal: bytes, token: int) -> FinishedTask | None:
     """Return the record of the attempt with this token, without decoding the others."""
-    marker, at = b'"token":%d,' % token, -1
+    marker = b'"token":%d,' % token
+    at = -1
     while (at := journal.find(marker, at + 1)) >= 0:
         end = journal.find(b"\n", at)
         record = decode_record(journal[journal.rfind(b"\n", 0, at) + 1 : end if end >= 0 else None])

@@ -124,7 +124,8 @@ def move_to_cache(root: str, limits: ResumeSection) -> None:
     """Move the work in a directory on another file system to the user's cache, as far as it fits. Ignores errors."""
     with contextlib.suppress(OSError):
         for lineage in DirectoryStore(root).lineages():
-            target, left = os.path.join(create_cache(), lineage), limits.bytes_max
+            target = os.path.join(create_cache(), lineage)
+            left = limits.bytes_max
             os.makedirs(target, mode=0o700, exist_ok=True)
             for path in sorted(Path(root, lineage).iterdir(), key=lambda path: path.suffix != JOURNAL):
                 left -= path.stat().st_size

@@ -243,7 +243,9 @@ class WorkerStore(Store):
 
     def __init__(self, address: str, token: str, certificates: Certificates | None) -> None:
         self.url = WORKER + address
-        self._address, self._token, self._certificates = address, token, certificates
+        self._address = address
+        self._token = token
+        self._certificates = certificates
 
     def __str__(self) -> str:
         return f"the worker at {self._address}"
@@ -265,18 +267,20 @@ class WorkerStore(Store):
 
         host, _, port = self._address.rpartition(":")
         where = host.strip("[]"), int(port)
-        connection = (
-            http.client.HTTPConnection(*where, timeout=_WORKER_TIMEOUT_S)
-            if self._certificates is None
-            else http.client.HTTPSConnection(
+        if self._certificates is None:
+            connection = http.client.HTTPConnection(*where, timeout=_WORKER_TIMEOUT_S)
+        else:
+            connection = http.client.HTTPSConnection(
                 *where, timeout=_WORKER_TIMEOUT_S, context=client_context(self._certificates)
             )
-        )
         try:
             connection.request(method, ROUTE + path, headers={"Authorization": f"Bearer {self._token}"})
             response = connection.getresponse()
             if response.status != 200:
-                number = errno.ENOENT if response.status == 404 else errno.EIO
+                if response.status == 404:
+                    number = errno.ENOENT
+                else:
+                    number = errno.EIO
                 raise OSError(number, f"{response.status} {response.reason}", self._address)
             yield from iter(lambda: response.read(CHUNK_BYTES), b"")
         except http.client.HTTPException as error:

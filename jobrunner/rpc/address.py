@@ -11,7 +11,9 @@ _WITH_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>[
 
 def join_address(host: str, port: int) -> str:
     """Return "host:port", with brackets around an IPv6 host."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    if ":" in host:
+        return f"[{host}]:{port}"
+    return f"{host}:{port}"
 
 
 def split_address(text: str) -> tuple[str, int]:
@@ -27,7 +29,9 @@ def split_address(text: str) -> tuple[str, int]:
 def canonical_host(host: str) -> str:
     """Normalize a host for comparison: lower case, compressed IPv6, no brackets."""
     host = host.strip("[]").lower()
-    return str(ip_of(host) or host) if ":" in host else host
+    if ":" in host:
+        return str(ip_of(host) or host)
+    return host
 
 
 def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
@@ -43,7 +47,8 @@ def parse_host_port(text: str, option: str) -> tuple[str, int]:
     if not text or ip_of(text):
         return canonical_host(text), 0
     if match := _WITH_PORT.fullmatch(text):
-        host, port = match["ipv6"] or match["host"], match["port"]
+        host = match["ipv6"] or match["host"]
+        port = match["port"]
         is_name = _HOST_NAME.fullmatch(host) and not host.replace(".", "").isdecimal()
         if (ip_of(host) or is_name) and (port is None or 0 < int(port) < 65_536):
             return canonical_host(host), int(port or 0)

@@ -142,7 +142,9 @@ class RequestTimeouts:
         """Return the earliest deadline, or infinity."""
         while self._heap and self.by_id.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else inf
+        if self._heap:
+            return self._heap[0][0]
+        return inf
 
     def pop_expired(self, now: float) -> list[int]:
         """Remove and return the ids whose deadline is at or before `now`."""
@@ -227,7 +229,9 @@ class Channel:
             self._unsent.discard(call)
             chunks.append(data)
             size += len(data)
-        return _array_header(len(chunks)) + b"".join(chunks) if chunks else None
+        if not chunks:
+            return None
+        return _array_header(len(chunks)) + b"".join(chunks)
 
     # --- receiving ---
 
@@ -286,9 +290,15 @@ class Channel:
             self.earliest = deadline
 
     def _body(self, message: msgspec.Struct | bytes) -> msgspec.Raw:
-        body = message if isinstance(message, bytes) else self._encoder.encode(message)
+        if isinstance(message, bytes):
+            body = message
+        else:
+            body = self._encoder.encode(message)
         if len(body) + _ENVELOPE_BYTES > self.frame_bytes_max:
-            kind = "message" if isinstance(message, bytes) else type(message).__name__
+            if isinstance(message, bytes):
+                kind = "message"
+            else:
+                kind = type(message).__name__
             raise SpecError(f"a {kind} of {len(body)} bytes does not fit a frame of {self.frame_bytes_max}")
         return msgspec.Raw(body)
 
@@ -313,7 +323,9 @@ class Channel:
 
 def _array_header(count: int) -> bytes:
     """Return the msgpack header of an array with `count` items."""
-    return bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
+    if count < 16:
+        return bytes((0x90 | count,))
+    return b"\xdc" + count.to_bytes(2, "big")
 
 
 def remote_error(failure: Failure) -> JobrunnerError:

@@ -151,8 +151,10 @@ class MasterClient:
         Raises Unavailable, Unknown, SpecError, Denied (by every master), or the error that the leader raised.
         """
         limits = self._settings.limits
-        deadline_s = limits.connect_timeout_ms / 1000 if deadline_s is None else deadline_s
-        timeout_s = limits.call_timeout_ms / 1000 if timeout_s is None else timeout_s
+        if deadline_s is None:
+            deadline_s = limits.connect_timeout_ms / 1000
+        if timeout_s is None:
+            timeout_s = limits.call_timeout_ms / 1000
         search = _LeaderSearch(self._clock.now() + deadline_s, self._rng)
         while (left_s := search.deadline - self._clock.now()) > 0:
             if self._closed:
@@ -160,7 +162,10 @@ class MasterClient:
                 break
             # A retry too close to the deadline would turn a definite failure into an unknown outcome.
             is_too_late = search.attempts > 0 and left_s < min(_LAST_ATTEMPT_S, deadline_s / 4)
-            connection = None if is_too_late else self._choose_master(search)
+            if is_too_late:
+                connection = None
+            else:
+                connection = self._choose_master(search)
             if connection is None:
                 self._raise_if_denied()
                 await self._wait_for_change(left_s)
@@ -195,7 +200,8 @@ class MasterClient:
     def _choose_master(self, search: _LeaderSearch) -> Connection | None:
         """Return the hinted master, else the leader if it is responsive, else the next master in round-robin order."""
         open_ = {address: dialer.connection for address, dialer in self._dialers.items() if dialer.connection}
-        hinted, search.hint = open_.get(search.hint), ""
+        hinted = open_.get(search.hint)
+        search.hint = ""
         if hinted is not None:
             return hinted
         leader = open_.get(self.leader_address)
@@ -204,7 +210,9 @@ class MasterClient:
         others = [address for address in open_ if open_[address] is not leader]
         if not others:
             return leader
-        after = others.index(search.last) + 1 if search.last in others else 0
+        after = 0
+        if search.last in others:
+            after = others.index(search.last) + 1
         return open_[others[after % len(others)]]
 
     async def _pause(self, search: _LeaderSearch, tried: Connection) -> None:
@@ -303,9 +311,14 @@ class MasterClient:
             await asyncio.sleep(self._settings.session.beacon_ms / 1000)
             self._tick += 1
             for address, dialer in self._dialers.items():
-                frames = dialer.connection.frames_received if dialer.connection else 0
+                frames = 0
+                if dialer.connection:
+                    frames = dialer.connection.frames_received
                 heard = frames != self._frames.get(address)
-                self._silent_ticks[address] = 0 if heard else self._silent_ticks.get(address, 0) + 1
+                if heard:
+                    self._silent_ticks[address] = 0
+                else:
+                    self._silent_ticks[address] = self._silent_ticks.get(address, 0) + 1
                 self._frames[address] = frames
             if len(self.connected) > 1:
                 self._abandon_attempts(
@@ -329,7 +342,9 @@ class MasterClient:
     def connection(self, address: str) -> Connection | None:
         """Return the open connection to a master, for requests that do not need the leader."""
         dialer = self._dialers.get(address)
-        return dialer.connection if dialer else None
+        if not dialer:
+            return None
+        return dialer.connection
 
     async def wait_connected(self, timeout_s: float) -> bool:
         """Wait until a master is connected. Return False on timeout. Raises Denied if all masters deny access."""
@@ -344,7 +359,8 @@ class MasterClient:
 
         Every master eventually stores every blob. Raises the last master's Unavailable, Refused or Denied error.
         """
-        timeout_s = self._settings.limits.call_timeout_ms / 1000 if timeout_s is None else timeout_s
+        if timeout_s is None:
+            timeout_s = self._settings.limits.call_timeout_ms / 1000
         await self.wait_connected(timeout_s)
         failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
         for address in sorted(self.connected, key=lambda each: each != self.leader_address):
@@ -366,7 +382,8 @@ class MasterClient:
 
         Raises Refused if all masters refuse it, and Unavailable limits.connect_timeout_ms after the first failure.
         """
-        timeout_s, deadline = self._settings.limits.connect_timeout_ms / 1000, math.inf
+        timeout_s = self._settings.limits.connect_timeout_ms / 1000
+        deadline = math.inf
         while await self.wait_connected(timeout_s):
             errors = []
             for address in self._by_preference(leader_first=True):

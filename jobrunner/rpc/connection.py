@@ -95,7 +95,10 @@ class Wire(msgspec.Struct, frozen=True):
             return frame
         if isinstance(message.data, aiohttp.WebSocketError):
             is_too_big = message.data.code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
-            reason = "a frame exceeds limits.frame_bytes_max" if is_too_big else f"invalid frame: {message.data}"
+            if is_too_big:
+                reason = "a frame exceeds limits.frame_bytes_max"
+            else:
+                reason = f"invalid frame: {message.data}"
         elif message.type in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):
             reason = f"unexpected {message.type.name} frame"
         else:
@@ -133,7 +136,8 @@ class Outbox:
         self._waiting[connection] = None
 
     def flush(self) -> None:
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for connection in waiting:
             connection.flush()
 
@@ -159,7 +163,10 @@ class Connection:
         batched in `outbox`, by default one per connection.
         """
         self.peer = peer
-        self.role, self.identity, self.name, self.address = peer.role, peer.identity, peer.name, peer.address
+        self.role = peer.role
+        self.identity = peer.identity
+        self.name = peer.name
+        self.address = peer.address
         self.closed = asyncio.Event()
         self._open = True
         self.frames_received = 0
@@ -442,7 +449,8 @@ class Connection:
         self._timer = self._loop.call_later(max(self._timer_at - self._clock.now(), 0) + 0.002, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, inf
+        self._timer = None
+        self._timer_at = inf
         expired = self._channel.expire(self._clock.now())
         for call, sent in expired.calls.items():
             self._resolve(
@@ -455,7 +463,9 @@ class Connection:
 
     def _lost(self, sent: bool, what: str) -> Unavailable:
         text = f"{self.peer} {what}"
-        return Unknown(f"{text}; the request may or may not have been executed") if sent else Unavailable(text)
+        if sent:
+            return Unknown(f"{text}; the request may or may not have been executed")
+        return Unavailable(text)
 
     # --- shutdown ---
 

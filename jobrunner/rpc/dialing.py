@@ -124,9 +124,20 @@ async def connect(
 
     Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
     """
-    own_session = new_session(cluster_token, certificates_of(settings.cluster)) if session is None else None
+    own_session = None
+    if session is None:
+        own_session = new_session(cluster_token, certificates_of(settings.cluster))
     consensus = settings.cluster.consensus, settings.cluster.commit_quorum
-    hello = Hello(PROTOCOL, cluster_id, role, identity, name, expects, reached_at, consensus)
+    hello = Hello(
+        protocol=PROTOCOL,
+        cluster_id=cluster_id,
+        role=role,
+        identity=identity,
+        name=name,
+        expects=expects,
+        address=reached_at,
+        consensus=consensus,
+    )
     wire: Wire | None = None
     try:
         async with asyncio.timeout(timeout_s):
@@ -165,7 +176,9 @@ async def _upgrade(session: HttpSession | None, address: str, settings: Settings
         )
     except aiohttp.WSServerHandshakeError as error:
         if error.status in (401, 403):
-            what = "wrong token" if error.status == 401 else "the server rejects this host name"
+            what = "the server rejects this host name"
+            if error.status == 401:
+                what = "wrong token"
             raise Denied(f"{address}: {what}", address=address) from None
         raise Unavailable(f"{address} responded with HTTP status {error.status}", address=address) from None
     finally:
@@ -235,8 +248,12 @@ def _reason(error: Exception) -> str:
     """Describe a connection error. aiohttp's own message misleadingly mentions SSL settings."""
     if isinstance(error, OSError) and _is_unresolved(error):
         return f"cannot resolve its name: {error.strerror}"
-    number = error.errno if isinstance(error, OSError) else None
-    return os.strerror(number) if number else str(error)
+    number = None
+    if isinstance(error, OSError):
+        number = error.errno
+    if number:
+        return os.strerror(number)
+    return str(error)
 
 
 class Backoff:
@@ -298,7 +315,10 @@ class Dialer:
                 connection = await self._dial()
             except JobrunnerError as error:
                 if self.failure is None or str(error) != str(self.failure):
-                    level = logging.INFO if error.fields.get("is_unresolved") else logging.DEBUG
+                    if error.fields.get("is_unresolved"):
+                        level = logging.INFO
+                    else:
+                        level = logging.DEBUG
                     logger.log(logging.WARNING if isinstance(error, Denied) else level, "%s", error)
                 self.failure = error
                 self._call_owner(self._on_failure)
@@ -308,7 +328,8 @@ class Dialer:
 
     async def _serve_until_lost(self, connection: Connection) -> None:
         since = self._loop.time()
-        self.connection, self.failure = connection, None
+        self.connection = connection
+        self.failure = None
         self._call_owner(self._on_up, connection)
         await connection.closed.wait()
         self.connection = None

@@ -44,7 +44,9 @@ def raise_descriptor_limit() -> None:
 
 def descriptor_limit() -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return _ANY_LIMIT if soft == resource.RLIM_INFINITY else soft
+    if soft == resource.RLIM_INFINITY:
+        return _ANY_LIMIT
+    return soft
 
 
 def clients_max() -> int:
@@ -138,7 +140,10 @@ class Listener:
         task.add_done_callback(self._tasks.discard)
 
     async def _connect(self, sock: sockets.socket, protocol: asyncio.Protocol) -> None:
-        limits = {"ssl_handshake_timeout": self._authenticate_s} if self._context else {}
+        if self._context:
+            limits = {"ssl_handshake_timeout": self._authenticate_s}
+        else:
+            limits = {}
         try:
             await self._loop.connect_accepted_socket(lambda: protocol, sock, ssl=self._context, **limits)
         except OSError as error:  # This includes TLS errors. A port scan must not fill the log.

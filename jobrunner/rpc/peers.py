@@ -101,7 +101,12 @@ class PeerLinks:
         Raises SpecError if the message does not fit in a frame.
         """
         link = self._links.get(to)
-        dialer = None if link is None else link.bulk if bulk else link.control
+        if link is None:
+            dialer = None
+        elif bulk:
+            dialer = link.bulk
+        else:
+            dialer = link.control
         connection = dialer.connection if dialer else None
         if connection is None or not connection.push(message):
             if not self._unreachable:
@@ -158,6 +163,7 @@ class PeerLinks:
         )
 
     def _report_unreachable(self) -> None:
-        members, self._unreachable = self._unreachable, set()
+        members = self._unreachable
+        self._unreachable = set()
         for member in sorted(members):
             self._on_unreachable(member)

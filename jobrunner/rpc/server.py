@@ -67,7 +67,7 @@ class RpcServer:
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
-        self._welcome = Welcome(PROTOCOL, cluster_id, role, identity, name)
+        self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
         self._authorization = f"Bearer {cluster_token}".encode()
         self._settings = settings
         self._handler = handler
@@ -100,7 +100,9 @@ class RpcServer:
         if sock is None:
             sock = bind(host, port)
         certificates = certificates_of(self._settings.cluster)
-        context = server_context(certificates) if certificates else None
+        context = None
+        if certificates:
+            context = server_context(certificates)
         assert self._runner.server is not None
         self._listener = Listener(
             sock, self._runner.server, authenticate_s=self._settings.limits.call_timeout_ms / 1000, context=context
@@ -195,14 +197,18 @@ class RpcServer:
                 logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
             await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason)))
             return None
-        reason = self._admit(hello) if self._admit is not None else ""
+        reason = ""
+        if self._admit is not None:
+            reason = self._admit(hello)
         if hello.role == "client" and self._is_full():
             reason = "too many clients are connected"
         if reason:
             await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
             return None
         await wire.socket.send_bytes(msgspec.msgpack.encode(self._welcome))
-        return Peer(hello.role, hello.identity, hello.name, address, hello.address)
+        return Peer(
+            role=hello.role, identity=hello.identity, name=hello.name, address=address, reached_at=hello.address
+        )
 
     def _is_full(self) -> bool:
         """Return whether clients use half of the file descriptors. The rest are for masters, workers and files."""
@@ -240,7 +246,10 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
 
     With `shared`, other processes of this user may bind the same port, and the kernel distributes the connections.
     """
-    family = sockets.AF_INET6 if ":" in host else sockets.AF_INET
+    if ":" in host:
+        family = sockets.AF_INET6
+    else:
+        family = sockets.AF_INET
     sock = None
     try:
         sock = sockets.socket(family, sockets.SOCK_STREAM)
@@ -261,8 +270,12 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
 
 
 def _peer_address(request: web.Request) -> str:
-    name = request.transport.get_extra_info("peername") if request.transport else None
-    return join_address(name[0], name[1]) if name else "?"
+    name = None
+    if request.transport:
+        name = request.transport.get_extra_info("peername")
+    if not name:
+        return "?"
+    return join_address(name[0], name[1])
 
 
 # --- HTTP front end --------------------------------------------------------------------------------------------------

@@ -184,7 +184,8 @@ async def post(session: HttpSession, address: str, route: str, body: BinaryIO | 
             with contextlib.suppress(RuntimeError):  # The response has already arrived.
                 timeout.reschedule(loop.time() + STALL_S)
 
-    url, data = session.url("http", address, route), chunks(body) if body and size else None
+    url = session.url("http", address, route)
+    data = chunks(body) if body and size else None
     with _network_errors(address):
         async with (
             asyncio.timeout(STALL_S) as timeout,

@@ -52,13 +52,19 @@ class Split:
 
     def __init__(self, plan: JobPlan, ranges: list[FileRange], task: Task, bad: BadRecords, limit: int = 0) -> None:
         self._budget = RecordBudget(limit) if limit else None
-        self._plan, self._ranges, self._task, self.bad = plan, ranges, task, bad
+        self._plan = plan
+        self._ranges = ranges
+        self._task = task
+        self.bad = bad
         self._counters: dict[str, int] = {}
         if files := len(
             {file_range.file for file_range in ranges}
         ):  # For setup() and close(), which have no current record.
             whole = FileRange(ranges[0].file, ranges[0].start, self.bytes)
-            task.split = split_info(plan.inputs, whole) if files == 1 else SharedSplit(files)
+            if files == 1:
+                task.split = split_info(plan.inputs, whole)
+            else:
+                task.split = SharedSplit(files)
 
     @property
     def bytes(self) -> int:
@@ -75,7 +81,8 @@ class Split:
 
     def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
         """Open each chunk, after setting `task().split` and the bad-record policy."""
-        files, task = self._plan.inputs, self._task
+        files = self._plan.inputs
+        task = self._task
         budget = self._budget
         for file_range in self._ranges:
             if budget and not budget.left:
@@ -101,7 +108,8 @@ class StepOutput:
     bytes = 0
 
     def __init__(self, runs: Sequence[Run], bad: BadRecords) -> None:
-        self._runs, self.bad = runs, bad
+        self._runs = runs
+        self.bad = bad
 
     def records(self) -> Iterator[RecordReader]:
         yield _PairSource(self._runs)
@@ -157,7 +165,9 @@ def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task, *, fir
     edges = run.start.inputs
     if len(edges) > 1:
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
-    runs, digests, size = list[Run](), [], 0
+    runs = list[Run]()
+    digests = []
+    size = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
         fetched = _fetch_edge(run, edge, outputs, limits, task.progress, first_partition)
         digests.append(fetched.input_digest)
@@ -203,7 +213,9 @@ class TaskStorage:
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
         split = plan.split_of(task.attempt_id)
-        return Split(plan, plan.splits[split], task, bad, dict(plan.split_limits).get(split, 0))
+        return Split(
+            plan=plan, ranges=plan.splits[split], task=task, bad=bad, limit=dict(plan.split_limits).get(split, 0)
+        )
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
         return committer_for(plan).open_attempt(

@@ -138,7 +138,9 @@ class Outputs(msgspec.Struct, frozen=True, array_like=True):
     data: bytes = b""
 
     def read(self) -> bytes:
-        return Path(self.file).read_bytes() if self.file else self.data
+        if self.file:
+            return Path(self.file).read_bytes()
+        return self.data
 
 
 class ExecuteAttempt(IpcMessage, frozen=True):
@@ -274,7 +276,8 @@ class MessageSocket(Generic[_T]):
             if not data:
                 return None
             self.waiting = self._frames.feed(data)
-        messages, self.waiting = self.waiting, []
+        messages = self.waiting
+        self.waiting = []
         return messages
 
     def receive_one(self) -> _T | None:
@@ -286,6 +289,7 @@ class MessageSocket(Generic[_T]):
         return messages[0]
 
     def take_fds(self, count: int) -> list[int]:
-        taken, self.fds = self.fds[:count], self.fds[count:]
+        taken = self.fds[:count]
+        self.fds = self.fds[count:]
         assert len(taken) == count, (taken, count)
         return taken

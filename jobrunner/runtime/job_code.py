@@ -73,10 +73,15 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapDone | OutputDone:
         if run.start.kind is TaskKind.MERGE:
             return run_merge(run, self.plan, self.step, progress, on_fetched)
-        run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
+        if run.start.kind is TaskKind.REDUCE:
+            run_task = run_reduce
+        else:
+            run_task = run_map
         with coroutines_awaited():
             done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
-        return msgspec.structs.replace(done, counters=done.counters | import_warnings) if import_warnings else done
+        if import_warnings:
+            return msgspec.structs.replace(done, counters=done.counters | import_warnings)
+        return done
 
 
 class JobCode(msgspec.Struct, frozen=True):
@@ -129,14 +134,25 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     checkpoints = [plan.resume.checkpoint] if plan.resume else []
     preload([plan.output.url, *checkpoints, *(file.url for file in plan.inputs if file.split is None)])
     len(plan.splits)  # Decode the splits once, before slots are forked.
-    files, directory = portable.open_files(), os.getcwd() if bundle.files else ""
+    files = portable.open_files()
+    directory = os.getcwd() if bundle.files else ""
     steps = _import_steps(bundle, worker_directory)
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
     if plan.resume is not None:
         environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
-    stateful = range(0) if bundle.reuse_processes else _stateful_stages(plan, steps)
-    code = JobCode(plan, plan_file, steps, stateful, len(portable.open_files() - files), bundle.reuse_processes)
+    if bundle.reuse_processes:
+        stateful = range(0)
+    else:
+        stateful = _stateful_stages(plan, steps)
+    code = JobCode(
+        plan=plan,
+        plan_file=plan_file,
+        steps=steps,
+        stateful=stateful,
+        open_files=len(portable.open_files() - files),
+        reuse_processes=bundle.reuse_processes,
+    )
     plan = code.plan_with_formats()
     outputs = [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras([*(source.format for source in plan.sources), *outputs], where="on this worker")

@@ -93,28 +93,32 @@ def _open_input(
     fetched = fetch_input(run, stage.shuffle, task)
     on_fetched()
     stopwatch.switch("map")
-    records = storage.open_split(plan, task, bad) if stage.reads_splits else StepOutput(fetched.runs, bad)
+    if stage.reads_splits:
+        records = storage.open_split(plan, task, bad)
+    else:
+        records = StepOutput(fetched.runs, bad)
     return records, fetched.input_digest
 
 
 def _map_to_blocks(
     run: ipc.ExecuteAttempt, plan: JobPlan, shuffle: ShufflePlan, code: StepCode, mapper: "MapRunner", input_digest: int
 ) -> MapDone:
-    attempt, token = run.start.attempt, run.start.token
+    attempt = run.start.attempt
+    token = run.start.token
     side = SidePartitions(plan, run.start, mapper.task)
     results = mapper.tables() if mapper.function.batch else mapper.results()
     if plan.named_outputs and (code.combine is not None or code.partition is not None):
         results = side.named.only_in(results)
     cuts = sampled_cuts(shuffle.reducers) if isinstance(code.map, ForwardRows) and code.map.by_range else shuffle.cuts
     writer = MapOutputWriter(
-        run.scratch,
-        block_file(run.directory + "/blocks", attempt, token),
-        attempt,
-        token,
-        shuffle.reducers,
-        shuffle,
-        combiner_of(code),
-        None if cuts is not None else code.partition,
+        scratch_dir=run.scratch,
+        path=block_file(run.directory + "/blocks", attempt, token),
+        attempt=attempt,
+        token=token,
+        reducers=shuffle.reducers,
+        plan=shuffle,
+        combine=combiner_of(code),
+        partition_fn=None if cuts is not None else code.partition,
         is_reduced=code.reduce is not None,
         cuts=cuts,
         groups=Groups(StepTimer(mapper.task.progress)),
@@ -124,12 +128,29 @@ def _map_to_blocks(
     mapper.task.progress()
     side_partitions, has_side_rows = side.partitions(mapper.bad.lines())
     if writer.empty and not has_side_rows:  # Write no file: reducers skip outputs of 0 bytes.
-        return MapDone(attempt, token, 0, 0, 0, mapper.all_counters(), input_digest)
+        return MapDone(
+            attempt=attempt,
+            token=token,
+            digest=0,
+            rows=0,
+            bytes=0,
+            counters=mapper.all_counters(),
+            input_digest=input_digest,
+        )
     summary = writer.finish(mapper.counters, input_digest, side_partitions)
     stopwatch.moved("write", summary.bytes)
     side.named.flush()  # A partition function may have tried to write.
     counters = mapper.all_counters()
-    return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, counters, input_digest, summary.weights)
+    return MapDone(
+        attempt=attempt,
+        token=token,
+        digest=summary.digest,
+        rows=summary.rows,
+        bytes=summary.bytes,
+        counters=counters,
+        input_digest=input_digest,
+        weights=summary.weights,
+    )
 
 
 def _map_to_output(
@@ -198,7 +219,10 @@ class MapRunner:
         """Yield the results of setup(), of the batch function for each batch, and of close()."""
         if self.function.per_task:
             return self.function.around(self.function.call(self._task_batches()))
-        results = self._map_async() if self.function.is_async else self._map_batches()
+        if self.function.is_async:
+            results = self._map_async()
+        else:
+            results = self._map_batches()
         return self.function.around(chain.from_iterable(results))
 
     def counters(self) -> dict[str, int]:
@@ -250,9 +274,12 @@ class MapRunner:
     def _map_split(self) -> Iterator[Iterable[Any]]:
         """Call a whole-split function with all records of the split, or with the stream that it asks for."""
         stream = self.function.stream
-        items = (
-            self._rows() if stream == "rows" else self._batches() if stream == "batches" else read_once(self._steps())
-        )
+        if stream == "rows":
+            items = self._rows()
+        elif stream == "batches":
+            items = self._batches()
+        else:
+            items = read_once(self._steps())
         yield items_of(self.function.call(items), counted=self.function.counted)
 
     def _rows(self) -> Iterator[Any]:
@@ -273,7 +300,8 @@ class MapRunner:
 
     def _map_good_records(self, records: Iterable[Any]) -> Iterator[Any]:
         """Map records individually, discarding all pairs of a record for which the function raises."""
-        function, keeps = self.function, self.bad.plan.on_error == "keep"
+        function = self.function
+        keeps = self.bad.plan.on_error == "keep"
         for record in records:
             original = copy_if_mutable(record) if keeps else record  # The function may mutate it.
             try:
@@ -294,7 +322,8 @@ class MapRunner:
         """Yield the results of concurrent calls in input order, with the cursor at the record of each."""
         from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
-        function, skips = self.function, self.bad.plan.on_error != "fail"
+        function = self.function
+        skips = self.bad.plan.on_error != "fail"
         calls = AsyncCalls[Any](
             function,
             returned=function.items if function.batch else lambda it: map(copy_pair_if_mutable, function.items(it)),

@@ -115,7 +115,8 @@ class NamedRows:
         return guarded()
 
     def _pass_on(self, name: str, *tables: Any) -> None:
-        rows, self._rows[name] = self._rows[name], []
+        rows = self._rows[name]
+        self._rows[name] = []
         try:
             with _naming(name):
                 for chunk in ([rows] if rows else []) + list(tables):
@@ -133,9 +134,11 @@ class SidePartitions:
     """The named outputs and bad records of an attempt that writes a block file. They follow its other partitions."""
 
     def __init__(self, plan: JobPlan, start: Start, task: Task) -> None:
-        self._stage, self._partition = plan.stage(start.attempt.stage), start.attempt.partition
+        self._stage = plan.stage(start.attempt.stage)
+        self._partition = start.attempt.partition
         self._count = self._stage.side_partitions or int(plan.input.keeps_bad_records)
-        self._spool, self._positions = Spool(_workspace(task)), list[int]()
+        self._spool = Spool(_workspace(task))
+        self._positions = list[int]()
         self.named = NamedRows(task, plan.named_outputs if self._stage.side_partitions else (), self._store)
 
     def _store(self, name: str, chunk: Chunk) -> None:
@@ -168,7 +171,10 @@ class FinalOutputs:
     def __init__(
         self, plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage, files: AttemptFiles
     ) -> None:
-        self._plan, self._task, self._storage, self._files = plan, task, storage, files
+        self._plan = plan
+        self._task = task
+        self._storage = storage
+        self._files = files
         self._start = start = run.start
         self._blocks = Path(run.directory, "blocks")
         self._stage = plan.stage(start.attempt.stage)
@@ -280,7 +286,10 @@ class FinalOutputs:
 
     def _add_named(self, name: str, chunk: Chunk) -> None:
         if name not in self._buffers:
-            schema = self._start.schema if name == self._stage.output else self._start.schemas.get(name, "")
+            if name == self._stage.output:
+                schema = self._start.schema
+            else:
+                schema = self._start.schemas.get(name, "")
             self._buffers[name] = self._buffer(name, schema)
         if isinstance(chunk, list):
             self._buffers[name].add_rows(chunk)
@@ -300,7 +309,13 @@ class FinalOutputs:
         with phase("sync"):
             files = self._files.seal()
         stopwatch.moved("sync", sum(file.bytes for file in files))
-        return OutputDone(self._start.attempt, self._start.token, files, input_digest, counters())
+        return OutputDone(
+            attempt=self._start.attempt,
+            token=self._start.token,
+            files=files,
+            input_digest=input_digest,
+            counters=counters(),
+        )
 
     # --- part files ---
 
@@ -321,7 +336,8 @@ class FinalOutputs:
         )
 
     def _write_parts(self, name: str, buffer: RowBuffer) -> None:
-        output, schema = row_output(self._plan.outputs.get(name, self._plan.output)), buffer.file_schema()
+        output = row_output(self._plan.outputs.get(name, self._plan.output))
+        schema = buffer.file_schema()
         syncs = deque[Future[None]]()
         with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread unless there are partitions.
             for number, (directory, batches) in enumerate(buffer.parts()):
@@ -330,7 +346,8 @@ class FinalOutputs:
                     deque(map(writer.write_batch, batches), 0)
                 file.records = writer.records
                 if not number:  # They hold for all of the attempt's parts.
-                    file.schema, file.types = buffer.schema, buffer.types
+                    file.schema = buffer.schema
+                    file.types = buffer.types
                 if len(syncs) >= _SYNCS_MAX:
                     syncs.popleft().result()
                 if directory:
@@ -347,7 +364,10 @@ class _RegroupedOutputs(FinalOutputs):
 
     def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> MapDone:
         self._named.flush()
-        attempt, token, stage, numbers = self._start.attempt, self._start.token, self._stage, count()
+        attempt = self._start.attempt
+        token = self._start.token
+        stage = self._stage
+        numbers = count()
         regrouped = {
             name: buffer.regrouped(attempt.partition, stage.tasks, stage.regroup_bytes)
             for name, buffer in self._buffers.items()
@@ -359,19 +379,28 @@ class _RegroupedOutputs(FinalOutputs):
                     for parcel in next(writers):  # The number makes the digest depend on the order.
                         yield make_rows(encode_keys([_NAMED_KEY]), value_column([(name, parcel, next(numbers))]))
 
-        path, partitions = block_path(self._blocks, attempt, token), (next_partition() for _ in range(stage.tasks))
+        path = block_path(self._blocks, attempt, token)
+        partitions = (next_partition() for _ in range(stage.tasks))
         summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, counters)
-        return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, counters(), input_digest)
+        return MapDone(
+            attempt=attempt,
+            token=token,
+            digest=summary.digest,
+            rows=summary.rows,
+            bytes=summary.bytes,
+            counters=counters(),
+            input_digest=input_digest,
+        )
 
 
 @contextmanager
 def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage) -> Iterator[FinalOutputs]:
     """Open the outputs of an attempt whose stage `has_results`. Its files are discarded unless it finishes."""
     if plan.stage(run.start.attempt.stage).regroup_bytes:
-        yield _RegroupedOutputs(plan, run, task, storage, cast(AttemptFiles, None))
+        yield _RegroupedOutputs(plan=plan, run=run, task=task, storage=storage, files=cast(AttemptFiles, None))
         return
     with storage.open_attempt(plan, run.start) as files:
-        yield FinalOutputs(plan, run, task, storage, files)
+        yield FinalOutputs(plan=plan, run=run, task=task, storage=storage, files=files)
 
 
 def _workspace(task: Task) -> Workspace:

@@ -58,7 +58,9 @@ def _write_side_partition(
 ) -> OutputDone | MapDone:
     """Write rows and bad records from the previous stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
-    first_partition = plan.stage(stage.edges[0].source).side_partitions if stage.is_side else 0
+    first_partition = 0
+    if stage.is_side:
+        first_partition = plan.stage(stage.edges[0].source).side_partitions
     fetched = fetch_input(run, stage.shuffle, task, first_partition=first_partition)
     on_fetched()
     stopwatch.switch("reduce")
@@ -109,7 +111,9 @@ def run_merge(
     Only partitions with built-in reducers are split, because their partial results can be folded again, in map order.
     """
     failpoint("merge.start")
-    attempt, token, scratch = run.start.attempt, run.start.token, Path(run.scratch)
+    attempt = run.start.attempt
+    token = run.start.token
+    scratch = Path(run.scratch)
     task = Task(attempt, plan.params, str(scratch / "user"), on_progress=progress)
     assert isinstance(code.reduce, BuiltinReducer)
     stopwatch.begin("fetch")
@@ -123,13 +127,13 @@ def run_merge(
             path = block_path(Path(run.directory, "blocks"), attempt, token)
             summary = write_block(path, batches, _limits(plan, run), attempt, token, fetched.input_digest)
         return MapDone(
-            attempt,
-            token,
-            summary.digest,
-            summary.rows,
-            summary.bytes,
-            stopwatch.counters("merge"),
-            fetched.input_digest,
+            attempt=attempt,
+            token=token,
+            digest=summary.digest,
+            rows=summary.rows,
+            bytes=summary.bytes,
+            counters=stopwatch.counters("merge"),
+            input_digest=fetched.input_digest,
         )
     finally:
         empty_directory(run.scratch)
@@ -165,8 +169,10 @@ class _RowCounter:
 def _reduce_to_output(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
 ) -> OutputDone | MapDone:
-    limits, scratch = _limits(plan, run), Path(run.scratch)
-    runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
+    limits = _limits(plan, run)
+    scratch = Path(run.scratch)
+    runs = _watched(fetched.runs, task)
+    groups = Groups(StepTimer(task.progress))
     with open_outputs(plan, run, task, storage) as outputs:
         with (
             name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadOutput, BadPair),
@@ -186,10 +192,14 @@ def _reduce_to_block(
     run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, scratch: Path
 ) -> MapDone:
     """Write the output for the next step: a block file with one partition, ordered by key."""
-    attempt, token, limits = run.start.attempt, run.start.token, _limits(plan, run)
+    attempt = run.start.attempt
+    token = run.start.token
+    limits = _limits(plan, run)
     path = block_path(Path(run.directory, "blocks"), attempt, token)
-    output, side = _RowCounter(), SidePartitions(plan, run.start, task)
-    runs, groups = _watched(fetched.runs, task), Groups(StepTimer(task.progress))
+    output = _RowCounter()
+    side = SidePartitions(plan, run.start, task)
+    runs = _watched(fetched.runs, task)
+    groups = Groups(StepTimer(task.progress))
 
     def counters() -> dict[str, int]:
         return _counters(task, output.rows)
@@ -202,17 +212,36 @@ def _reduce_to_block(
             rows = output.watch(reduce_rows(runs, code.reduce, limits, scratch))
             summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
         else:
-            writer = MapOutputWriter(scratch / "given", path, attempt, token, 1, limits, is_reduced=False)
+            writer = MapOutputWriter(
+                scratch_dir=scratch / "given",
+                path=path,
+                attempt=attempt,
+                token=token,
+                reducers=1,
+                plan=limits,
+                is_reduced=False,
+            )
             if takes_task(code.reduce):
                 output.rows = sum(map(writer.add_table, reduce_tables(runs, code.reduce, limits, scratch)))
             else:
                 output.rows = writer.add(reduce_partition(runs, code.reduce, limits, scratch, groups), task.progress)
             side_partitions, has_side_rows = side.partitions()
             is_empty = writer.empty and not has_side_rows
-            summary = NO_ROWS if is_empty else writer.finish(counters, fetched.input_digest, side_partitions)
+            if is_empty:
+                summary = NO_ROWS
+            else:
+                summary = writer.finish(counters, fetched.input_digest, side_partitions)
     stopwatch.moved("reduce", summary.bytes)
     all_counters = counters() | stopwatch.counters("reduce")
-    return MapDone(attempt, token, summary.digest, summary.rows, summary.bytes, all_counters, fetched.input_digest)
+    return MapDone(
+        attempt=attempt,
+        token=token,
+        digest=summary.digest,
+        rows=summary.rows,
+        bytes=summary.bytes,
+        counters=all_counters,
+        input_digest=fetched.input_digest,
+    )
 
 
 def _counters(task: Task, output_records: int) -> dict[str, int]:

@@ -61,7 +61,8 @@ class Replay(msgspec.Struct):
         if stage.final:
             committer_for(plan).set_up()
         attempts = LocalAttempts(code, self.home, log=self.log)
-        attempts.cluster_token, attempts.certificates = self.cluster_token, self.certificates
+        attempts.cluster_token = self.cluster_token
+        attempts.certificates = self.certificates
         return attempts.run(attempt)
 
 
@@ -71,11 +72,15 @@ class LocalAttempts:
     def __init__(
         self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, log: Callable[[str], None] = lambda text: None
     ) -> None:
-        self.plan_file, self.home, self.log, self._storage = code.plan_file, home, log, storage
+        self.plan_file = code.plan_file
+        self.home = home
+        self.log = log
+        self._storage = storage
         self.finished: tuple[str, ...] = ()  # This attribute and the next two are as in ExecuteAttempt.
         self.cluster_token = ""
         self.certificates: Certificates | None = None
-        self._resume, self._tokens = code.plan.resume, count(1)
+        self._resume = code.plan.resume
+        self._tokens = count(1)
         self._specs = {spec.name: spec for spec in code.plan.stages}
         self._code = code.by_stage()
         self._done: dict[AttemptId, MapDone] = {}
@@ -86,7 +91,8 @@ class LocalAttempts:
         spec = self._specs[attempt.stage]
         edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.edges)
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
-        others, token = dict(schemas or {}), Token(next(self._tokens))
+        others = dict(schemas or {})
+        token = Token(next(self._tokens))
         schema = others.pop(spec.output, "")
         start = Start(attempt, token, spec.kind, blob_hash(b""), schema=schema, inputs=edges, schemas=others)
         run = ipc.ExecuteAttempt(
@@ -114,11 +120,14 @@ class LocalAttempts:
 
     def _run_sources(self, reader: AttemptId, edge: EdgeInput) -> ipc.Outputs:
         """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
-        source, done = self._specs[edge.stage], dict[int, MapDone]()
+        source = self._specs[edge.stage]
+        done = dict[int, MapDone]()
         for partition in range(edge.share.first, edge.share.last) if edge.share else range(source.tasks):
             attempt = AttemptId(reader.job, source.name, partition, 0)
             if attempt not in self._done:
-                verb = "reusing" if self._resume and self._resume.record_of(attempt) else "running"
+                verb = "running"
+                if self._resume and self._resume.record_of(attempt):
+                    verb = "reusing"
                 self.log(f"{reader}: {verb} upstream task {source.name} {partition + 1} of {source.tasks}")
                 self.run(attempt)
             done[partition] = self._done[attempt]
@@ -129,11 +138,11 @@ def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:
     """Build MapOutputs for local outputs. Tasks that did not run get zeros, which are never read."""
     rows = [done.get(partition) for partition in range(tasks)]
     return MapOutputs(
-        0,
-        [BlockOwner(SessionId(0), _HERE, "")],
-        [0] * tasks,
-        [0] * tasks,
-        [row.token if row else Token(0) for row in rows],
-        [row.digest if row else 0 for row in rows],
-        [row.bytes if row else 0 for row in rows],
+        version=0,
+        owners=[BlockOwner(SessionId(0), _HERE, "")],
+        owner=[0] * tasks,
+        attempt=[0] * tasks,
+        token=[row.token if row else Token(0) for row in rows],
+        digest=[row.digest if row else 0 for row in rows],
+        bytes=[row.bytes if row else 0 for row in rows],
     )

@@ -126,7 +126,8 @@ class RecordCursor:
     def enter(self, source: RecordReader, count: int = 1) -> None:
         """Start a new batch, or a list of `count` records, from `source`."""
         self._source, self._end, self._step, self._records = source, 0, iter(()), []
-        self._count, self._positions = count, None
+        self._count = count
+        self._positions = None
 
     def leave(self) -> None:
         """Clear the current record until the next `enter`."""
@@ -146,12 +147,15 @@ class RecordCursor:
         """Return a cursor that stays at the current record when this one advances."""
         if self.pinned is not None:
             return self.pinned
-        mark, left = RecordCursor(), length_hint(self._step)
+        mark = RecordCursor()
+        left = length_hint(self._step)
         if self._source is not None:
             if self._positions is None:
                 self._positions = self._source.positions(self._count)
             index = len(self._records) - left - 1
-            mark._source, mark._end, mark._records = self._positions, self._end - left, self._records[index : index + 1]
+            mark._source = self._positions
+            mark._end = self._end - left
+            mark._records = self._records[index : index + 1]
         return mark
 
     def position(self) -> RecordPosition | None:
@@ -167,13 +171,18 @@ class RecordCursor:
         if self.pinned is not None:
             return self.pinned.shown_record()
         index = len(self._records) - length_hint(self._step) - 1
-        return _shown_record(self._records[index]) if 0 <= index < len(self._records) else ""
+        if 0 <= index < len(self._records):
+            return _shown_record(self._records[index])
+        return ""
 
 
 def _shown_record(record: Any) -> str:
     """Return a prefix of a record for display, using repr() for non-strings."""
     try:
-        text = record[:RECORD_CHARS_MAX] if isinstance(record, str) else repr(record)
+        if isinstance(record, str):
+            text = record[:RECORD_CHARS_MAX]
+        else:
+            text = repr(record)
     except Exception:  # __repr__ may be user code.
         return ""
     return escape_surrogates(text[:RECORD_CHARS_MAX])
@@ -188,7 +197,8 @@ class StepTimer:
 
     def __call__(self, size: int) -> int:
         now = time.monotonic()
-        started, self._started = self._started, now
+        started = self._started
+        self._started = now
         self._progress()
         return next_step(size, now - started)
 
@@ -256,7 +266,9 @@ def original_error(error: BaseException) -> BaseException:
     if isinstance(error, UserCodeError):
         error = error.error
     cause = error.__cause__
-    return cause if isinstance(cause, StopIteration) and str(error) == "generator raised StopIteration" else error
+    if isinstance(cause, StopIteration) and str(error) == "generator raised StopIteration":
+        return cause
+    return error
 
 
 def blame_record(error: BaseException, record: Any) -> None:
@@ -266,9 +278,11 @@ def blame_record(error: BaseException, record: Any) -> None:
 
 def describe_failure(error: BaseException) -> FailureReport:
     """Build the failure report for an error that terminated an attempt."""
-    position, record = None, ""
+    position = None
+    record = ""
     if isinstance(error, UserCodeError):
-        position, record = error.position, error.record
+        position = error.position
+        record = error.record
     elif isinstance(error, BadInput):
         position = RecordPosition(error.fields["url"], error.fields["offset"])
         if isinstance(error, BadRecord):
@@ -277,7 +291,9 @@ def describe_failure(error: BaseException) -> FailureReport:
     record = error.__dict__.get(_BLAMED, record)
     if isinstance(error, ModuleNotFoundError):
         error.add_note(_NO_MODULE)
-    return FailureReport(_cause(error), summary(error), user_traceback(error), position, record)
+    return FailureReport(
+        cause=_cause(error), message=summary(error), traceback=user_traceback(error), position=position, record=record
+    )
 
 
 def summary(error: BaseException) -> str:

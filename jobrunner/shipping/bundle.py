@@ -36,7 +36,9 @@ class StepCode(msgspec.Struct, frozen=True):
 
     def for_source(self, source: int) -> "StepCode":
         """Return the functions for splits of this input."""
-        return msgspec.structs.replace(self, map=self.maps[source]) if self.maps else self
+        if self.maps:
+            return msgspec.structs.replace(self, map=self.maps[source])
+        return self
 
 
 class ModuleSource(msgspec.Struct, frozen=True, array_like=True):

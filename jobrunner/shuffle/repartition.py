@@ -40,11 +40,17 @@ class SampleKeys(msgspec.Struct, frozen=True):
     def __call__(self, batches: Iterator[Any]) -> Iterator[tuple[bytes, int]]:
         from jobrunner.shuffle.kernels.columns import key_prefixes
 
-        sample, stride, seen = list[bytes](), 1, 0
+        sample = list[bytes]()
+        stride = 1
+        seen = 0
         for rows in batches:
-            keys = key_prefixes(rows.column("key")) if self.is_composite else rows.column("key")
+            if self.is_composite:
+                keys = key_prefixes(rows.column("key"))
+            else:
+                keys = rows.column("key")
             while (seen + len(keys)) // stride > 2 * _TASK_KEYS:
-                sample, stride = sample[::2], 2 * stride
+                sample = sample[::2]
+                stride = 2 * stride
             sample += [keys[row].as_py()[:CUT_BYTES_MAX] for row in range(-seen % stride, len(keys), stride)]
             seen += len(keys)
         yield from ((key, stride) for key in sample)
@@ -53,11 +59,14 @@ class SampleKeys(msgspec.Struct, frozen=True):
 @streams("groups")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
-    sample, stride, seen = list[bytes](), 1, 0
+    sample = list[bytes]()
+    stride = 1
+    seen = 0
     for key, weights in groups:
         seen += sum(weights)
         while seen // stride > 2 * _STAGE_KEYS:
-            sample, stride = sample[::2], 2 * stride
+            sample = sample[::2]
+            stride = 2 * stride
         sample += [key] * (-(-seen // stride) - len(sample))
     yield from ((key, None) for key in sample)
 

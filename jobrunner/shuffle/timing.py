@@ -25,14 +25,17 @@ class Stopwatch:
 
     def begin(self, name: str) -> None:
         """Reset the stopwatch and start timing a new attempt in this phase."""
-        self._spent, self._bytes = {}, {}
+        self._spent = {}
+        self._bytes = {}
         self._name, self._since = name, self._clock()
 
     def switch(self, name: str) -> str:
         """Switch to this phase and return the previous one."""
-        now, before = self._clock(), self._name
+        now = self._clock()
+        before = self._name
         self._spent[before] = self._spent.get(before, 0) + now - self._since
-        self._name, self._since = name, now
+        self._name = name
+        self._since = now
         return before
 
     def moved(self, name: str, count: int) -> None:

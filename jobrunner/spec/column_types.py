@@ -70,7 +70,9 @@ def is_schema(text: str) -> bool:
         encode_schema(types).encode()  # JSON can contain lone surrogates.
     except ValueError:
         return False
-    return _is_type(types) if is_row_schema(text) else isinstance(types, list) and all(map(_is_type, types))
+    if is_row_schema(text):
+        return _is_type(types)
+    return isinstance(types, list) and all(map(_is_type, types))
 
 
 def _is_type(kind: object) -> bool:
@@ -90,16 +92,21 @@ def merge_schemas(one: str, other: str) -> str | None:
         return one or other
     if not (is_schema(one) and is_schema(other)):
         return None
-    ones, others = json.loads(one), json.loads(other)
+    ones = json.loads(one)
+    others = json.loads(other)
     if is_row_schema(one) != is_row_schema(other):
         return one if is_row_schema(one) else other
     if is_row_schema(one):
         fields = merge_row_types(ones, others)
-        return None if fields is None else encode_schema(fields)
+        if fields is None:
+            return None
+        return encode_schema(fields)
     if len(ones) != len(others):
         return None
     merged = [merge_types(pair) for pair in zip(ones, others, strict=True)]
-    return None if None in merged else encode_schema(merged)
+    if None in merged:
+        return None
+    return encode_schema(merged)
 
 
 def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
@@ -111,16 +118,23 @@ def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
     if isinstance(one, dict) and isinstance(other, dict):
         names = _merge_names(one, other)
         fields = {name: merge_row_types(one.get(name, "null"), other.get(name, "null")) for name in names}
-        return None if None in fields.values() else fields
+        if None in fields.values():
+            return None
+        return fields
     if isinstance(one, str) and isinstance(other, str):
         names = next((list(names) for names in _BY_SIZE if one in names and other in names), [])
         if names:
             return max(one, other, key=names.index)
-        one, other = _widest(one), _widest(other)
-        return one if one == other else _merge_scalars(one, other)
+        one = _widest(one)
+        other = _widest(other)
+        if one == other:
+            return one
+        return _merge_scalars(one, other)
     if isinstance(one, list) and isinstance(other, list) and len(one) == len(other) == 2:
         item = merge_row_types(one[1], other[1])
-        return None if item is None else ["list", item]
+        if item is None:
+            return None
+        return ["list", item]
     return None
 
 
@@ -129,7 +143,10 @@ def _widest(kind: str) -> str:
     if found := _ARROW_DECIMAL.match(kind):
         return f"decimal {max(SCALE, int(found[1]))}"
     if found := _ARROW_TIMESTAMP.match(kind):
-        return f"datetime {found[1]}" if found[1] else "datetime"  # The writer rejects nanoseconds.
+        # The writer rejects nanoseconds.
+        if found[1]:
+            return f"datetime {found[1]}"
+        return "datetime"
     return _WIDEST.get(kind, kind)
 
 
@@ -163,8 +180,12 @@ def describe_conflict(one: ColumnType, other: ColumnType, path: str = "") -> str
 
 def shown_type(kind: ColumnType) -> str:
     if isinstance(kind, str):
-        return kind.removeprefix("arrow ").rpartition(" ")[0] if kind.startswith("arrow ") else kind
-    return "dict" if isinstance(kind, dict) else "list"
+        if kind.startswith("arrow "):
+            return kind.removeprefix("arrow ").rpartition(" ")[0]
+        return kind
+    if isinstance(kind, dict):
+        return "dict"
+    return "list"
 
 
 def encode_schema(types: list[ColumnType] | dict[str, ColumnType]) -> str:
@@ -174,7 +195,9 @@ def encode_schema(types: list[ColumnType] | dict[str, ColumnType]) -> str:
 
 def decimal_scale(kind: ColumnType) -> int | None:
     """Return the scale S of "decimal S", or None for any other type."""
-    return int(kind.removeprefix("decimal ")) if isinstance(kind, str) and kind.startswith("decimal ") else None
+    if isinstance(kind, str) and kind.startswith("decimal "):
+        return int(kind.removeprefix("decimal "))
+    return None
 
 
 def _merge(one: ColumnType | None, other: ColumnType | None) -> ColumnType | None:
@@ -188,7 +211,9 @@ def _merge(one: ColumnType | None, other: ColumnType | None) -> ColumnType | Non
         return _merge_scalars(one, other)
     if isinstance(one, dict) and isinstance(other, dict):
         merged = {name: _merge(one.get(name, "null"), other.get(name, "null")) for name in sorted({*one, *other})}
-        return None if None in merged.values() else merged
+        if None in merged.values():
+            return None
+        return merged
     if isinstance(one, list) and isinstance(other, list):
         return _merge_lists(one, other)
     return None
@@ -223,6 +248,10 @@ def _merge_scales(one: int, other: int) -> str | None:
 def _merge_lists(one: list[ColumnType], other: list[ColumnType]) -> ColumnType | None:
     if one[0] != other[0] or len(one) != len(other):
         merged = merge_types([*one[1:], *other[1:]])
-        return None if merged is None else ["list", merged]
+        if merged is None:
+            return None
+        return ["list", merged]
     items = [_merge(*pair) for pair in zip(one[1:], other[1:], strict=True)]
-    return None if None in items else [one[0], *items]
+    if None in items:
+        return None
+    return [one[0], *items]

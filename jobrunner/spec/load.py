@@ -49,9 +49,15 @@ def load_settings(
     ]
     named = {name: [layer.pop(name) for layer in layers if name in layer] for name in NAMED_TABLES}
     origin = lambda path: f" ({origins[path]})" if path in origins else ""  # noqa: E731
-    queues, notify = merge_queues(named["queues"], origin), merge_sinks(named["notify"], origin)
-    settings = _validate(layers, origins) if any(layers) else Settings()
-    return msgspec.structs.replace(settings, queues=queues, notify=notify) if queues or notify else settings
+    queues = merge_queues(named["queues"], origin)
+    notify = merge_sinks(named["notify"], origin)
+    if any(layers):
+        settings = _validate(layers, origins)
+    else:
+        settings = Settings()
+    if queues or notify:
+        return msgspec.structs.replace(settings, queues=queues, notify=notify)
+    return settings
 
 
 def resolve_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
@@ -191,4 +197,8 @@ def _field(key: Key) -> tuple[Any, Any]:
 
 def _not_bool(value: object) -> object:
     # pydantic would accept true as 1, which for a non-boolean setting is a mistake.
-    return "true" if value is True else "false" if value is False else value
+    if value is True:
+        return "true"
+    if value is False:
+        return "false"
+    return value

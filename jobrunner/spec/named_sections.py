@@ -121,7 +121,9 @@ def check_sinks(sinks: Mapping[str, SinkSection], source: str = "") -> None:
         except ValueError:
             is_right = False
         if not is_right:
-            found = "found none" if not sink.url else "found another"
+            found = "found another"
+            if not sink.url:
+                found = "found none"
             raise SpecError(f"{prefix}notify.{name}.url: {found}, allowed: {_SINK_KEYS['url']}")
 
 

@@ -102,7 +102,9 @@ def unread_warnings(counters: Mapping[str, int]) -> Iterator[str]:
         from difflib import get_close_matches
 
         similar = get_close_matches(name, unset, n=1)
-        hint = f"; did you mean {similar[0]!r}?" if similar else ""
+        hint = ""
+        if similar:
+            hint = f"; did you mean {similar[0]!r}?"
         yield f"param {name!r} had no effect, because no function of the job read it{hint}"
 
 
@@ -124,7 +126,9 @@ def _scalar(name: str, text: str, kind: Any) -> Any:
             raise _invalid(name, text, "true or false")
         return _BOOLS[text.lower()]
     try:
-        return kind.fromisoformat(text) if issubclass(kind, (date, time)) else kind(text)
+        if issubclass(kind, (date, time)):
+            return kind.fromisoformat(text)
+        return kind(text)
     except (TypeError, ValueError, ArithmeticError) as error:
         raise _invalid(name, text, f"a {kind.__name__}") from error
 
@@ -140,7 +144,10 @@ def _collection(name: str, text: str, default: Any) -> Any:
     if _LITERAL.fullmatch(text.strip()):
         items = _literal(name, text, (list, tuple, set), expected)
     else:
-        texts = [item.strip() for item in text.split(",")] if text.strip() else []
+        if text.strip():
+            texts = [item.strip() for item in text.split(",")]
+        else:
+            texts = []
         kinds = _item_kinds(default, len(texts))
         if kinds is None:
             raise _invalid(name, text, f"{expected}, which a default with nested or mixed items needs")
@@ -160,7 +167,9 @@ def _item_kinds(default: Any, count: int) -> list[type] | None:
         return list(kinds) * count
     if kinds == {int, float}:
         return [float] * count
-    return list(map(type, default)) if type(default) is tuple and len(default) == count else None
+    if type(default) is tuple and len(default) == count:
+        return list(map(type, default))
+    return None
 
 
 def _literal(name: str, text: str, kinds: tuple[type, ...], expected: str) -> Any:

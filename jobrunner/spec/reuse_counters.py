@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
-_REUSED, _RERUN = "jobrunner.reused.", "jobrunner.rerun."
+_REUSED = "jobrunner.reused."
+_RERUN = "jobrunner.rerun."
 _NAME_CHARS_MAX = 200
 
 

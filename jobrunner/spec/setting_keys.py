@@ -39,7 +39,9 @@ class Key(msgspec.Struct, frozen=True):
     @property
     def choices(self) -> tuple[str, ...]:
         """The allowed values of a Literal setting, otherwise empty."""
-        return typing.get_args(self.kind) if typing.get_origin(self.kind) is Literal else ()
+        if typing.get_origin(self.kind) is Literal:
+            return typing.get_args(self.kind)
+        return ()
 
     @property
     def allowed(self) -> str:
@@ -54,7 +56,9 @@ class Key(msgspec.Struct, frozen=True):
             (False, True): f"an integer, at most {self.about.le}",
             (True, True): f"an integer from {self.about.ge} to {self.about.le}",
         }[self.about.ge is not None, self.about.le is not None]
-        return f"{bounds} ({self.about.unit})" if self.about.unit else bounds
+        if self.about.unit:
+            return f"{bounds} ({self.about.unit})"
+        return bounds
 
     def allows(self, value: int | str) -> bool:
         """Return True if a value of the right type is within the bounds."""
@@ -62,7 +66,8 @@ class Key(msgspec.Struct, frozen=True):
             return value in self.choices
         if isinstance(value, str):
             return True
-        low, high = self.about.ge, self.about.le
+        low = self.about.ge
+        high = self.about.le
         return (low is None or value >= low) and (high is None or value <= high)
 
 
@@ -89,7 +94,7 @@ def _key(section: str, name: str, hint: Any, default: int | str) -> Key:
     assert typing.get_origin(hint) is Annotated, f"{section}.{name} has no about(...)"
     kind, about = typing.get_args(hint)
     assert isinstance(about, SettingInfo)
-    return Key(section, name, kind, default, about)
+    return Key(section=section, name=name, kind=kind, default=default, about=about)
 
 
 def nearest(path: str, right: Iterable[str]) -> str:
@@ -100,7 +105,9 @@ def nearest(path: str, right: Iterable[str]) -> str:
     if close:
         return f"; did you mean {section}{dot}{close[0]}?"
     names = sorted({key.partition(".")[0] for key in siblings})
-    return f", allowed: {', '.join(names)}" if names else ""
+    if not names:
+        return ""
+    return f", allowed: {', '.join(names)}"
 
 
 def describe_wrong_key(
@@ -121,7 +128,10 @@ def describe_wrong_key(
             prefix = f"{path}{origin(path)}: " if path else ""
             lines.append(f"{prefix}{detail['ctx']['error']}")
         else:
-            key = path if path in known else next((key for key in known if path.startswith(key + ".")), "")
+            if path in known:
+                key = path
+            else:
+                key = next((key for key in known if path.startswith(key + ".")), "")
             allowed = known.get(key) or detail["msg"]
             lines.append(f"{path}{origin(path)}: found {shown_value(detail['input'])}, allowed: {allowed}")
     return "; ".join(lines)
@@ -129,7 +139,9 @@ def describe_wrong_key(
 
 def shown_value(value: object) -> str:
     text = repr(value)
-    return text if len(text) <= 80 else text[:77] + "..."
+    if len(text) <= 80:
+        return text
+    return text[:77] + "..."
 
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")

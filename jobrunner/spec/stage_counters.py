@@ -10,7 +10,8 @@ from collections.abc import Container, Iterable, Mapping
 import msgspec
 
 _TOTALS = "jobrunner.stage."
-_SUSPECTED, _REFUTED = "jobrunner.suspected.", "jobrunner.refuted."
+_SUSPECTED = "jobrunner.suspected."
+_REFUTED = "jobrunner.refuted."
 _DETAIL = "\n"
 _DETAILED_TASKS = 4  # Details may differ between tasks, and the number of counters is limited.
 
@@ -25,7 +26,9 @@ class StageTotals(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         written = f"wrote {_size(self.rows, self.bytes)}"
-        return f"read {_size(self.input_rows, self.input_bytes)}; {written}" if self.input_rows else written
+        if self.input_rows:
+            return f"read {_size(self.input_rows, self.input_bytes)}; {written}"
+        return written
 
 
 def _size(rows: int, size: int) -> str:

@@ -98,7 +98,9 @@ class Spool:
     """A blob in a temporary file without a name, which even a killed submitter does not leave behind."""
 
     def __init__(self, name: str, spools: Spools) -> None:
-        self.name, self.size, self.hash = name, 0, Hash("")
+        self.name = name
+        self.size = 0
+        self.hash = Hash("")
         self._spools = weakref.proxy(spools)  # A cycle would delay the deletion of the file.
         self._digest = hashlib.sha256()
         self._file: Any = None
@@ -124,7 +126,9 @@ class Spool:
         return msgspec.msgpack.encode(BlobRange(self.hash, offsets.start, len(offsets)))
 
     def read_at(self, offset: int, size: int) -> bytes:
-        return os.pread(self._file.fileno(), size, offset) if self.size else b""
+        if not self.size:
+            return b""
+        return os.pread(self._file.fileno(), size, offset)
 
     def _write(self, chunk: bytes) -> None:
         import tempfile  # Most jobs have no large blobs.
@@ -145,7 +149,8 @@ class _SpoolReader(io.RawIOBase):
     """A reader with its own position in a spool."""
 
     def __init__(self, spool: Spool) -> None:
-        self._spool, self._position = spool, 0
+        self._spool = spool
+        self._position = 0
 
     def readable(self) -> bool:
         return True

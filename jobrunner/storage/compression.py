@@ -32,7 +32,8 @@ try:
     from isal import igzip as _igzip  # Several times faster than gzip.
     from isal import isal_zlib as _zlib
 except ImportError:  # No wheel is available for this platform.
-    _igzip, _zlib = gzip, zlib
+    _igzip = gzip
+    _zlib = zlib
 
 DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
 MEMBER_BYTES = 1 << 20
@@ -95,7 +96,8 @@ class _PaddedStreams:
     """
 
     def __init__(self, file: BinaryIO, decompressor: Callable[[], Any]) -> None:
-        self._file, self._decompressor = file, decompressor
+        self._file = file
+        self._decompressor = decompressor
         self._stream = decompressor()
 
     def read(self, size: int) -> bytes:
@@ -147,7 +149,8 @@ class _BlockFile(io.RawIOBase):
 
 def _compress_snappy(data: bytes) -> bytes:
     """Return Hadoop's blocks, each with one chunk."""
-    codec, blocks = pa.Codec("snappy"), list[bytes]()
+    codec = pa.Codec("snappy")
+    blocks = list[bytes]()
     for start in range(0, len(data), _HADOOP_BLOCK_BYTES):
         chunk = codec.compress(block := data[start : start + _HADOOP_BLOCK_BYTES], asbytes=True)
         blocks += _LENGTH.pack(len(block)), _LENGTH.pack(len(chunk)), chunk
@@ -182,7 +185,9 @@ class CompressingWriter:
         self._write_member()
 
     def _write_member(self) -> None:
-        held, self._held, self._size = b"".join(self._held), [], 0
+        held = b"".join(self._held)
+        self._held = []
+        self._size = 0
         if held or not self._has_member:
             self._file.write(self._compress(held))
             self._has_member = True
@@ -193,7 +198,8 @@ class _HadoopBlocks:
 
     def __init__(self, file: BinaryIO, decompress: Callable[[bytes, int], bytes]) -> None:
         """`decompress` takes the compressed bytes and an upper bound on the size of the result."""
-        self._file, self._decompress = file, decompress
+        self._file = file
+        self._decompress = decompress
         self._missing = 0  # Uncompressed bytes remaining in the current block.
         self._data = memoryview(b"")
 
@@ -212,7 +218,8 @@ class _HadoopBlocks:
                 raise EOFError(f"unexpected end of file in a block of {compressed_bytes} bytes")
             self._data = memoryview(self._decompress(data, self._missing))
             self._missing -= len(self._data)
-        some, self._data = self._data[:size], self._data[size:]
+        some = self._data[:size]
+        self._data = self._data[size:]
         return bytes(some)
 
     @staticmethod
@@ -246,7 +253,10 @@ class _ZlibStreams:
             elif not self._data:
                 return rest
             text = self._stream.decompress(self._data, size)
-            self._data = self._stream.unused_data if self._stream.eof else self._stream.unconsumed_tail
+            if self._stream.eof:
+                self._data = self._stream.unused_data
+            else:
+                self._data = self._stream.unconsumed_tail
             if text:
                 return text
 

@@ -73,7 +73,10 @@ def open_filesystem(url: str) -> tuple[Any, str]:
             server = server_of(plain_url(url))
             return NativeHdfs(server), plain_url(url).removeprefix(server) or "/"
         is_sftp = scheme_of(url) in _SFTP
-        filesystem, path = _open_sftp(url) if is_sftp else url_to_fs(url, use_listings_cache=False)
+        if is_sftp:
+            filesystem, path = _open_sftp(url)
+        else:
+            filesystem, path = url_to_fs(url, use_listings_cache=False)
     except ImportError as error:
         raise SpecError(f"{shown_url(url)}: {_how_to_install(scheme_of(url), error)}", url=shown_url(url)) from error
     except ValueError as error:
@@ -270,7 +273,9 @@ def _mtime_ns(moment: object) -> int:
             return -1
     if isinstance(moment, datetime):
         return int(moment.timestamp() * 1_000_000) * 1_000
-    return int(moment * 1_000_000_000) if isinstance(moment, int | float) else -1
+    if isinstance(moment, int | float):
+        return int(moment * 1_000_000_000)
+    return -1
 
 
 def read_exactly(file: BinaryIO, size: int) -> bytes:
@@ -278,7 +283,8 @@ def read_exactly(file: BinaryIO, size: int) -> bytes:
     block = file.read(size) or b""
     if len(block) in (0, size):
         return block
-    parts, count = [block], len(block)
+    parts = [block]
+    count = len(block)
     while count < size and (more := file.read(size - count)):
         parts.append(more)
         count += len(more)
@@ -303,7 +309,10 @@ class RangedFile(io.RawIOBase):
     ) -> None:
         """`file_server` is the file's URL if it is on FTP or SFTP, which disables readahead and enables reconnects."""
         self._file_server = file_server
-        self._filesystem, self._path, self._size, self._range_bytes = filesystem, path, size, range_bytes
+        self._filesystem = filesystem
+        self._path = path
+        self._size = size
+        self._range_bytes = range_bytes
         self._position = 0
         self._start, self._data = 0, b""  # The current range.
         self._ahead: tuple[int, Future[bytes]] | None = None  # Start and content of the next range.
@@ -349,14 +358,19 @@ class RangedFile(io.RawIOBase):
         if self._thread is not None:
             self._thread.shutdown(wait=False, cancel_futures=True)
             self._thread = None
-        self._data, self._ahead = b"", None
+        self._data = b""
+        self._ahead = None
         super().close()
 
     def _fetch(self, start: int) -> None:
         """Load the range at `start`. If access is sequential, start prefetching the next one."""
         follows = start == self._start + len(self._data) and bool(self._data)
-        ahead, self._ahead = self._ahead, None
-        self._data = ahead[1].result() if ahead is not None and ahead[0] == start else self._range(start)
+        ahead = self._ahead
+        self._ahead = None
+        if ahead is not None and ahead[0] == start:
+            self._data = ahead[1].result()
+        else:
+            self._data = self._range(start)
         self._start = start
         if not self._data:
             raise truncated_download(self._path, received=start, size=self._size)

@@ -194,12 +194,16 @@ def _check_target(tree: Tree, source: str, target: str, inside: list[str]) -> Re
     if entry is None:
         return RenameResult.GONE
     if not entry.is_directory:
-        return RenameResult.GONE if inside else RenameResult.DONE
+        if inside:
+            return RenameResult.GONE
+        return RenameResult.DONE
     moved_inside = f"{target}/{posixpath.basename(source)}"
     if _holds(tree, moved_inside, inside):
         tree.rename(moved_inside, source)
         return RenameResult.INSIDE
-    return RenameResult.DONE if inside and _holds(tree, target, inside) else RenameResult.GONE
+    if inside and _holds(tree, target, inside):
+        return RenameResult.DONE
+    return RenameResult.GONE
 
 
 def _holds(tree: Tree, directory: str, names: list[str]) -> bool:
@@ -224,6 +228,8 @@ def probe_renames(tree: Tree, directory: str) -> RenameResult:
         if rename_and_check(tree, f"{top}/a", f"{top}/c") is not RenameResult.DONE:
             return RenameResult.NOTHING
         result = rename_and_check(tree, f"{top}/c", f"{top}/b")
-        return result if tree.list(f"{top}/b") == ["y"] else RenameResult.DONE
+        if tree.list(f"{top}/b") == ["y"]:
+            return result
+        return RenameResult.DONE
     finally:
         tree.delete(top)

@@ -16,7 +16,8 @@ _CONNECT_TIMEOUT_S = 30
 _READ_TIMEOUT_S = 300  # Per read; a download as a whole has no timeout.
 _CONTENT_RANGE = re.compile(r"bytes (?:(?P<start>\d+)-\d+|\*)/(?P<size>\d+)")
 _ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 410: errno.ENOENT}
-_PARTIAL, _BEYOND_END = 206, 416
+_PARTIAL = 206
+_BEYOND_END = 416
 
 
 def info(filesystem: Any, url: str) -> dict[str, Any]:
@@ -34,7 +35,8 @@ def info(filesystem: Any, url: str) -> dict[str, Any]:
         elif response.status == _BEYOND_END:
             size = 0
         has_ranges = response.status == _PARTIAL
-        is_html, path = response.content_type == "text/html", response.url.path
+        is_html = response.content_type == "text/html"
+        path = response.url.path
         return {
             "name": url,
             "type": "file",

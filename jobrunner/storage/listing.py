@@ -118,7 +118,10 @@ def list_inputs(inputs: Sequence[str], *, as_records: bool = False, stored: Mapp
             notes.directories += more.directories
     refuse_inputs(notes.problems)
     named = (InputDirectory(os.path.realpath(path), named=frozenset(names)) for path, names in notes.named.items())
-    distinct = tuple({file.link or file.url: file for file in files}.values()) if as_records else _distinct(files)
+    if as_records:
+        distinct = tuple({file.link or file.url: file for file in files}.values())
+    else:
+        distinct = _distinct(files)
     return Listing(distinct, (*notes.directories, *named))
 
 
@@ -146,7 +149,8 @@ def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
         if number == len(kept):
             kept.append(file)
             continue
-        old, new = file_columns(kept[number]).items(), file_columns(file).items()
+        old = file_columns(kept[number]).items()
+        new = file_columns(file).items()
         if old < new:
             kept[number] = file
         elif not new <= old and (file.url, frozenset(new)) not in seen:
@@ -217,7 +221,10 @@ def _searched(
                 break
             above.add(path)
     # Include directories without matches, since their files may have been lost.
-    last = {parent} if parent == top else {path.rstrip("/") for path in expand(parent) if _wanted(path, pattern)}
+    if parent == top:
+        last = {parent}
+    else:
+        last = {path.rstrip("/") for path in expand(parent) if _wanted(path, pattern)}
     if parent != top and parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
         last.add(top)
     return [
@@ -239,7 +246,8 @@ def _wanted(match: str, pattern: str) -> bool:
 
 def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
-    real, problems = os.path.realpath(path), notes.problems
+    real = os.path.realpath(path)
+    problems = notes.problems
     link = real if path == real else os.path.abspath(path)
     try:
         status = os.stat(real)
@@ -247,7 +255,8 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
         problems.append(f"{path}: {error.strerror}")
         return
     if stat.S_ISDIR(status.st_mode):
-        is_empty, before = True, len(problems)
+        is_empty = True
+        before = len(problems)
         for file in _below(real, link, {(status.st_dev, status.st_ino)}, notes):
             is_empty = False
             yield file
@@ -316,7 +325,10 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
         except OSError as error:
             problems.append(f"{entry.path}: {error.strerror}")
             continue
-        real = os.path.realpath(entry.path) if entry.is_symlink() else entry.path
+        if entry.is_symlink():
+            real = os.path.realpath(entry.path)
+        else:
+            real = entry.path
         if not stat.S_ISDIR(status.st_mode):
             yield from _file(real, f"{link}/{entry.name}", status, notes)
             continue
@@ -339,10 +351,13 @@ def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -
     notes = _Notes()
 
     def url_of(path: str) -> str:
-        return server_of(url) + path if scheme_of(url) in _ON_SERVERS else str(filesystem.unstrip_protocol(path))
+        if scheme_of(url) in _ON_SERVERS:
+            return server_of(url) + path
+        return str(filesystem.unstrip_protocol(path))
 
     def expand(pattern: str) -> dict[str, dict[str, Any]]:
-        pattern = _without_directory_prefix(filesystem, pattern) if scheme_of(url) == "s3" else pattern
+        if scheme_of(url) == "s3":
+            pattern = _without_directory_prefix(filesystem, pattern)
         return dict(filesystem.glob(pattern, detail=True))
 
     def expand_directories(pattern: str) -> list[str]:
@@ -397,7 +412,8 @@ def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
 
 def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
     """Emulate `ls` on FTP and SFTP servers, which list only directories and do not follow links."""
-    entries, hidden = [filesystem.info(path or "/")], []
+    entries = [filesystem.info(path or "/")]
+    hidden = []
     if entries[0]["type"] == "directory":
         listed = filesystem.ls(path or "/", detail=True)
         hidden = [one for one in listed if is_hidden(one["name"].rpartition("/")[2])]
@@ -413,7 +429,10 @@ def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
 def _list_on_web_server(filesystem: Any, url: str) -> list[dict[str, Any]]:
     """Emulate `ls` on a web server. fsspec would treat every URL as an index page and list its links."""
     info = file_info(filesystem, url)
-    links = filesystem.ls(url, detail=True) if info["may_be_index"] else []
+    if info["may_be_index"]:
+        links = filesystem.ls(url, detail=True)
+    else:
+        links = []
     if not links and not info["is_index"]:
         return [info]
     # Index pages escape the = in day=1, and link to themselves in other sort orders.
@@ -442,7 +461,10 @@ def _list_below(
     directories: dict[str, list[str]] = {}
     on_file_server = is_file_server(url)
     level = [root.rstrip("/") for root in roots]
-    ls = partial(_list_on_file_server, filesystem) if on_file_server else partial(filesystem.ls, detail=True)
+    if on_file_server:
+        ls = partial(_list_on_file_server, filesystem)
+    else:
+        ls = partial(filesystem.ls, detail=True)
     if is_http(url):
         ls = partial(_list_on_web_server, filesystem)
     elif scheme_of(url) == "s3":

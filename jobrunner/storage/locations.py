@@ -55,7 +55,9 @@ def _host_behind(mount: Mount, own: DataHost) -> DataHost | None:
     if mount.kind in _SERVED:  # The source is server:/path or //server/share.
         address = next((one.removeprefix("addr=") for one in mount.options.split(",") if one.startswith("addr=")), "")
         return DataHost(mount.source.lstrip("/").partition("/")[0].removesuffix(":"), address)
-    return own if mount.kind in LOCAL_DISKS else None
+    if mount.kind in LOCAL_DISKS:
+        return own
+    return None
 
 
 def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int, list[Extent]]]:
@@ -75,7 +77,8 @@ def _open_web(root: str) -> Any:
     filesystem, _ = open_filesystem(f"{root}/")
     if scheme_of(root) == "webhdfs":
         return filesystem
-    user, problems = os.environ.get("HADOOP_USER_NAME") or getpass.getuser(), []
+    user = os.environ.get("HADOOP_USER_NAME") or getpass.getuser()
+    problems = []
     for address in filesystem.web_addresses():
         host, _, port = address.rpartition(":")
         try:

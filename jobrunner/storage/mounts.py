@@ -56,7 +56,9 @@ def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
 
 def is_on_overlay(url: str) -> bool:
     """Return whether a URL is on an overlay file system, whose writes never reach the lower directory."""
-    mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts()) if is_local(url) else None
+    mount = None
+    if is_local(url):
+        mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts())
     return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
 
 

@@ -79,11 +79,14 @@ class NativeHdfs(BaseFileSystem):
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         entries: list[Any] = super().ls(path, detail)
-        return list(map(_with_mtime, entries)) if detail else entries
+        if detail:
+            return list(map(_with_mtime, entries))
+        return entries
 
     def web_addresses(self) -> list[str]:
         """Return the host and port of the HTTP server of each NameNode, as far as the configuration tells."""
-        settings, name = self._configuration(), "dfs.namenode.http-address"
+        settings = self._configuration()
+        name = "dfs.namenode.http-address"
         host = self.host or urlsplit(settings.get("fs.defaultFS", "")).netloc.partition(":")[0]
         of_nameservice = [value for key, value in settings.items() if f"{key}.".startswith(f"{name}.{host}.")]
         return of_nameservice or [f"{host}:{settings.get(name, _HTTP_ADDRESS).rpartition(':')[2]}"]
@@ -114,7 +117,8 @@ class _PatientClient:
     """
 
     def __init__(self, client: Any, server: str) -> None:
-        self._client, self._server = client, server
+        self._client = client
+        self._server = server
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return partial(self._call, getattr(self._client, name))
@@ -125,7 +129,9 @@ class _PatientClient:
             try:
                 result = method(path, *arguments, **options)
                 is_listing = method.__name__ == "list_status"  # Its requests are sent during iteration.
-                return list(result) if is_listing else result
+                if is_listing:
+                    return list(result)
+                return result
             except (RuntimeError, OSError) as caught:
                 error = _os_error(caught, path)
                 if error.errno != REMOTE_IO_ERROR or not _RESTARTING.search(str(error.strerror)):

@@ -179,7 +179,8 @@ class FsspecSink:
 
     def close(self) -> None:
         self._data.clear()
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             try:  # Some filesystems cannot discard a partial file. It then appears, and cleanup deletes it.
                 file.discard() if hasattr(file, "discard") else file.close()
@@ -302,10 +303,17 @@ class ManifestStore:
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
         self.can_withdraw = store.can_withdraw
-        self.reserve, self.fill = store.reserve, store.fill
-        self.read, self.head, self.put, self.create = store.read, store.head, store.put, store.create
-        self.replace, self.delete, self.delete_version = store.replace, store.delete, store.delete_version
-        self.list_files, self.uploads = store.list_files, store.uploads
+        self.reserve = store.reserve
+        self.fill = store.fill
+        self.read = store.read
+        self.head = store.head
+        self.put = store.put
+        self.create = store.create
+        self.replace = store.replace
+        self.delete = store.delete
+        self.delete_version = store.delete_version
+        self.list_files = store.list_files
+        self.uploads = store.uploads
 
     @property
     def honours_create(self) -> bool:
@@ -333,7 +341,8 @@ class _ManifestSink:
 
     def __init__(self, store: ObjectStore, staged: Staged, sink: Sink) -> None:
         self.staged = staged
-        self._store, self._sink = store, sink
+        self._store = store
+        self._sink = sink
 
     def write(self, data: memoryview) -> None:
         self._sink.write(data)

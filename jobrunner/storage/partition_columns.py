@@ -52,7 +52,10 @@ def partition_directory(name: str, value: str | int | date | None) -> str:
     """Return the directory name for a value of a partition column. Raises ValueError if readers would misread it."""
     if value in ("", _NULL):
         raise ValueError(f"field {name!r} is {value!r}, which readers take for null or refuse; use None, or other text")
-    text = _NULL if value is None else _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", str(value))
+    if value is None:
+        text = _NULL
+    else:
+        text = _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", str(value))
     if len(f"{name}={text}".encode()) > _NAME_BYTES_MAX:
         raise ValueError(
             f"field {name!r} is {value!r:.60}..., too long for a directory name of {_NAME_BYTES_MAX} bytes"
@@ -73,7 +76,9 @@ def path_columns(url: str) -> dict[str, str | None]:
 
 def file_columns(file: InputFile) -> dict[str, str | None]:
     """Return a file's partition columns. Those in a link's path override those of its target."""
-    return path_columns(file.url) | path_columns(file.link) if file.link else path_columns(file.url)
+    if file.link:
+        return path_columns(file.url) | path_columns(file.link)
+    return path_columns(file.url)
 
 
 def file_column_types(file: InputFile) -> dict[str, str]:
@@ -91,6 +96,10 @@ def typed_values(texts: Mapping[str, str | None], types: Mapping[str, str]) -> d
     """Convert the partition columns of a jobrunner output to their types."""
 
     def typed(text: str | None, kind: str) -> Any:
-        return text if text is None or kind == "string" else date.fromisoformat(text) if kind == "date32" else int(text)
+        if text is None or kind == "string":
+            return text
+        if kind == "date32":
+            return date.fromisoformat(text)
+        return int(text)
 
     return {name: typed(text, types.get(name, "string")) for name, text in texts.items()}

@@ -124,7 +124,9 @@ class S3Store:
                 return False
             return True
 
-        return self._if_absent(staged.target, lambda: complete(IfNoneMatch="*"), complete) if if_absent else complete()
+        if if_absent:
+            return self._if_absent(staged.target, lambda: complete(IfNoneMatch="*"), complete)
+        return complete()
 
     def withdraw(self, staged: Staged) -> None:
         try:
@@ -184,7 +186,8 @@ class Upload:
 
     def __init__(self, store: S3Store, target: str, upload: str) -> None:
         self._store = store
-        self._target, self._upload = target, upload
+        self._target = target
+        self._upload = upload
         self._data = bytearray()
         self._etags: list[str] = []
         self._sent: deque[Future[Any]] = deque()

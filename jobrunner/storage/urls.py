@@ -34,10 +34,15 @@ def plain_url(text: str, what: str = "URL") -> str:
 
     Raises SpecError for an ambiguous URL, or a malformed one that would otherwise be mistaken for a local path.
     """
-    match = None if text.startswith("/") else _SCHEME.match(text)
+    if text.startswith("/"):
+        match = None
+    else:
+        match = _SCHEME.match(text)
     if match is None or os.path.lexists(f"{match['name']}:") or os.path.lexists(text):
         return text
-    scheme, slashes, rest = match["name"].lower(), match["slashes"], match["rest"]
+    scheme = match["name"].lower()
+    slashes = match["slashes"]
+    rest = match["rest"]
     if scheme == "file":
         return _path_of_file_url(text, slashes, rest, what)
     if scheme in _OF_DEFAULT_CLUSTER and len(slashes) == 1:
@@ -90,7 +95,9 @@ def local_path(url: str, what: str = "URL") -> str:
     if not is_local(url):
         raise SpecError(f"{what}: {shown_url(url)} is not a local path")
     path = plain_url(url, what).removeprefix("local://")
-    return os.path.expanduser(path) if path.startswith("~") else path
+    if path.startswith("~"):
+        return os.path.expanduser(path)
+    return path
 
 
 def scheme_of(url: str) -> str:
@@ -122,7 +129,9 @@ def shown_url(text: str) -> str:
     if "://" not in text:
         return text
     text = _PASSWORD.sub(r"\g<before>:***@", text)
-    return _PARAMETER.sub(_mask_parameter, text) if "?" in text else text
+    if "?" in text:
+        return _PARAMETER.sub(_mask_parameter, text)
+    return text
 
 
 def _mask_parameter(match: re.Match[str]) -> str:

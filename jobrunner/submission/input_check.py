@@ -40,7 +40,8 @@ _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
 # A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
 # it is compressed, since repetitive text such as a log shrinks a lot.
-_RATIO_MAX, _NAMED_RATIO_MAX = 16, 4_096
+_RATIO_MAX = 16
+_NAMED_RATIO_MAX = 4_096
 
 
 def check_files(files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
@@ -65,10 +66,14 @@ def split_compressed(
     would, so a file gets no more ranges than its share of the slots. The files of a source whose format is None stay
     whole.
     """
-    total, result = sum(max(0, file.bytes) for file in files), list(files)
+    total = sum(max(0, file.bytes) for file in files)
+    result = list(files)
     allowed = [isinstance(one, LineFormat) and is_built_in(one) and one.allows_splits for one in formats]
     for number, file in enumerate(files):
-        ratio_max = _NAMED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
+        if compression_of(file.url):
+            ratio_max = _NAMED_RATIO_MAX
+        else:
+            ratio_max = _RATIO_MAX
         if not allowed[file.source] or file.bytes * ratio_max < split_bytes:
             continue
         share = int(slots() * file.bytes / total + 0.25)
@@ -78,7 +83,9 @@ def split_compressed(
             with open_input(file.url) as stream:
                 codec = detect_compression(read_exactly(stream, HEAD_BYTES), file.url)
                 stream.seek(0)
-                text_bytes = estimate_text_bytes(stream, file.bytes, codec) if codec in _RANGES_MAX else 0
+                text_bytes = 0
+                if codec in _RANGES_MAX:
+                    text_bytes = estimate_text_bytes(stream, file.bytes, codec)
         except Exception:  # Each store has its own exceptions. Workers may have permissions that this client lacks.
             continue
         if (ranges := min(share, round(text_bytes / split_bytes), _RANGES_MAX.get(codec, 0))) > 1:
@@ -94,7 +101,8 @@ def list_splits(
     The plan holds up to `bytes_max` of their data. The rest is streamed to a large blob.
     """
     files: list[InputFile] = []
-    spool, offsets = None, dict[int, range]()
+    spool = None
+    offsets = dict[int, range]()
     with _errors_of(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -259,7 +267,10 @@ class _Checker:
         try:
             names = self._names(directory.url)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
-            findings = list(self._tables(directory, markers)) if directory.has_input else []
+            if directory.has_input:
+                findings = list(self._tables(directory, markers))
+            else:
+                findings = []
             if markers.keys() & {"delta", "iceberg"} and findings:
                 markers.pop("ours", None)  # Our directory in a table does not indicate an unfinished output.
             findings += _unfinished(directory, names, markers)
@@ -285,7 +296,8 @@ class _Checker:
 
     def _output(self, directory: InputDirectory, names: Sequence[str], kept: list[InputFile]) -> Iterator[_Finding]:
         """Compare a jobrunner output with its manifest, and append parts stored under hidden paths to `kept`."""
-        url, shown = directory.url, shown_url(directory.url)
+        url = directory.url
+        shown = shown_url(directory.url)
         with open_input(f"{url}/{SUCCESS}") as file:
             data = file.read()
         try:
@@ -313,7 +325,9 @@ class _Checker:
             nested = wanted & listed
             wrong += (f"{one} is not listed" for one in below if one.partition("/")[0] in nested and one not in files)
         if wrong:
-            more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
+            more = ""
+            if len(wrong) > 1:
+                more = f", and {len(wrong) - 1} more"
             yield _Finding(
                 f"{shown} disagrees with its manifest {SUCCESS} ({wrong[0]}{more}): restore the output, or run its "
                 f"job again; delete {SUCCESS} if the change is intended"
@@ -321,8 +335,11 @@ class _Checker:
 
     def _skip_named_outputs(self, directory: InputDirectory, manifest: Manifest) -> set[str]:
         """Exclude the outputs other than the main one, unless the input also names them, and return their names."""
-        url, visits = directory.url, self._visits()
-        times = max(1, visits[directory.source, url]) if directory.names is not None else 1
+        url = directory.url
+        visits = self._visits()
+        times = 1
+        if directory.names is not None:
+            times = max(1, visits[directory.source, url])
         names = {name for name in manifest.outputs[1:] if visits[directory.source, f"{url}/{name}"] <= times}
         if names:
             self.skipped.setdefault(directory.source, []).extend(f"{url}/{name}/" for name in names)
@@ -370,7 +387,9 @@ def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[s
 
     def finding(sign: str, *, is_certain: bool, fix: str = "run it again") -> _Finding:
         is_certain = is_certain and directory.has_input
-        state = "is unfinished" if is_certain else "may be unfinished"
+        state = "may be unfinished"
+        if is_certain:
+            state = "is unfinished"
         text = f"{shown_url(directory.url)} {state} (it has {sign}): wait for the job that writes it, or {fix}"
         return _Finding(text, is_certain)
 
@@ -391,7 +410,8 @@ def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[s
 
 def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile]) -> Iterator[str]:
     """Yield mismatches between parts and their files. Only files newer than the manifest are checksummed."""
-    committed_ns, budget = stat_input(f"{url}/{SUCCESS}").mtime_ns, _CHECKSUM_BYTES_MAX
+    committed_ns = stat_input(f"{url}/{SUCCESS}").mtime_ns
+    budget = _CHECKSUM_BYTES_MAX
     for part in parts:
         file = files.get(part.name)
         if file is None:

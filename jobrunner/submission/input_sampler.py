@@ -89,7 +89,9 @@ def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[FileRange]:
     if whole_files or total <= SAMPLES * SAMPLE_BYTES:
         files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
         return files[:: -(-len(files) // SAMPLES) or 1]
-    ranges, file, before = [], 0, 0
+    ranges = []
+    file = 0
+    before = 0
     for number in range(SAMPLES):
         at = total * number // SAMPLES
         while at >= before + sizes[file]:
@@ -106,7 +108,11 @@ class _SampledInput:
     bytes = 0
 
     def __init__(self, plan: InputPlan, listing: Listing, ranges: list[FileRange], task: Task, bad: BadRecords) -> None:
-        self._plan, self._listing, self._ranges, self._task, self.bad = plan, listing, ranges, task, bad
+        self._plan = plan
+        self._listing = listing
+        self._ranges = ranges
+        self._task = task
+        self.bad = bad
         if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
             task.split = split_info(listing.files, ranges[0])
 

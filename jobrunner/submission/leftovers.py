@@ -43,7 +43,10 @@ def clean_up_leftovers(
             output = location_of(url, format)
             location: OutputLocation = TableLocation(output)
         else:
-            output = canonical_output(url) if is_local(url) else canonical_url(url)
+            if is_local(url):
+                output = canonical_output(url)
+            else:
+                output = canonical_url(url)
             location = choose_committer(output, settings.output.commit).open_location(output)
         _discard_killed(location, output, job)
         leftovers = [one for one in location.leftovers() if one.job != job]

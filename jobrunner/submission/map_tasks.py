@@ -31,7 +31,8 @@ def final_tasks(
     """Return the number of tasks for each source of files, given their listing. It is 0 for all other sources."""
     if not any(wanted):
         return (0,) * len(wanted)
-    sizes, counts = [0] * len(wanted), [0] * len(wanted)
+    sizes = [0] * len(wanted)
+    counts = [0] * len(wanted)
     for file in files:
         sizes[file.source] += abs(file.bytes) if file.split is None else 0
         counts[file.source] += 1
@@ -51,7 +52,9 @@ def final_tasks(
 
 def fills_slots(job: JobDefinition) -> list[bool]:
     """Return whether each source gets all slots by default, because its size says little about the work."""
-    sources, steps, stages = job.sources, (*job.chain, *job.added_steps), job.stages
+    sources = job.sources
+    steps = (*job.chain, *job.added_steps)
+    stages = job.stages
     # A map stage has as many tasks as its parents, so an expensive function also needs many tasks upstream.
     expensive: set[str] = set()
     for stage in reversed(stages):

@@ -24,11 +24,15 @@ def pipe_name(url: str) -> str:
     if url in ("-", "/dev/stdin", "/dev/fd/0"):
         return _STDIN
     try:
-        mode = os.stat(local_path(url)).st_mode if is_local(url) else 0
+        mode = 0
+        if is_local(url):
+            mode = os.stat(local_path(url)).st_mode
     except OSError:
         return ""
     # A descriptor may refer to a deleted file, such as a here-document.
-    return f"<{url}>" if stat.S_ISFIFO(mode) or (url.startswith("/dev/fd/") and stat.S_ISREG(mode)) else ""
+    if stat.S_ISFIFO(mode) or (url.startswith("/dev/fd/") and stat.S_ISREG(mode)):
+        return f"<{url}>"
+    return ""
 
 
 def store_pipe(url: str, spools: Spools) -> str:

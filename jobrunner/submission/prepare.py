@@ -98,7 +98,9 @@ class JobRequest(msgspec.Struct, frozen=True):
 
     def applied_to(self, job: JobDefinition) -> JobDefinition:
         """Return the job as this run executes it."""
-        return job if self.items is None else dataclasses.replace(job, inputs=(self.items,), input_format="text")
+        if self.items is None:
+            return job
+        return dataclasses.replace(job, inputs=(self.items,), input_format="text")
 
     @property
     def output(self) -> str:
@@ -174,7 +176,8 @@ def prepare(
         check_trial_output(spec, output)
 
     mappers = request.options["mappers"]
-    settings = _without_file_limit(settings) if mappers else settings
+    if mappers:
+        settings = _without_file_limit(settings)
     wanted = wanted_tasks(job, mappers, lambda: min(slots(), request.options["slots_max"] or sys.maxsize))
     spools = Spools(settings.limits.job_data_bytes_max)
     listing = _list_input(spec, settings, wanted, spools)
@@ -224,7 +227,8 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     if not isinstance(job, JobDefinition):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
-    urls, items = cast(tuple[str, ...], options["input"]), None
+    urls = cast(tuple[str, ...], options["input"])
+    items = None
     if options["items"] is not None:
         if urls or not job.has_uniform_inputs:
             other = "input" if urls else "the job's own inputs"
@@ -250,8 +254,12 @@ def validate(job: JobDefinition, request: JobRequest) -> "JobSpec":
     from jobrunner.spec.job import InputSpec, job_spec
 
     job = request.applied_to(job)
-    stages, options = job.stages, request.options
-    reducers = options["reducers"] if options["reducers"] is not None else int(any(one.is_reduce for one in stages))
+    stages = job.stages
+    options = request.options
+    if options["reducers"] is not None:
+        reducers = options["reducers"]
+    else:
+        reducers = int(any(one.is_reduce for one in stages))
     name = job.name or options["name"] or _function_name(job.first.map)
     check_utf8("name", [name])
     first, *more = zip(request.input, (input_format(source.format) for source in job.sources), strict=False)
@@ -303,7 +311,10 @@ def _check_output(spec: "JobSpec", settings: Settings) -> "OutputTarget":
     sources = tuple((url, source.format) for source in others for url in source.urls)
     _check_table_is_alone(spec, settings)
     is_to_table = is_table(spec.output_format)
-    committer = committer_named(TABLE) if is_to_table else choose_committer(spec.output, settings.output.commit)
+    if is_to_table:
+        committer = committer_named(TABLE)
+    else:
+        committer = choose_committer(spec.output, settings.output.commit)
     request = OutputRequest(
         spec.output, spec.if_exists, inputs, spec.job, spec.output_format, sources, bool(spec.limit)
     )
@@ -351,14 +362,22 @@ def _resumption(
     """Check the checkpoint, and look for finished work if the run resumes."""
     from jobrunner.resume.submitter.resumption import KeptWork, Resumption, check_checkpoint, scope_for
 
-    options, user = request.options, request.options["user"] or this_user()
+    options = request.options
+    user = request.options["user"] or this_user()
     if spec.limit and (options["resume"] or options["checkpoint"]):
         raise SpecError("limit: given together with resume or checkpoint, allowed: one of them")
     if options["ignore_code_changes"] and not options["resume"]:
         raise SpecError("ignore_code_changes: given without resume, allowed: only with it")
-    keeping = msgspec.structs.replace(settings.resume, bytes_max=0) if spec.limit else settings.resume
-    checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output) if options["checkpoint"] else ""
-    work = (kept(user, output) if kept else KeptWork()) if options["resume"] else None
+    if spec.limit:
+        keeping = msgspec.structs.replace(settings.resume, bytes_max=0)
+    else:
+        keeping = settings.resume
+    checkpoint = ""
+    if options["checkpoint"]:
+        checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
+    work = None
+    if options["resume"]:
+        work = kept(user, output) if kept else KeptWork()
     scope = scope_for(user, output, spec.name)
     return Resumption(scope, keeping, checkpoint, work, ignores_code=options["ignore_code_changes"])
 
@@ -399,7 +418,8 @@ def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]
     files = list(listing.files)
     for index, source in enumerate(spec.sources):
         if not isinstance(source.format, FileInputFormat):
-            context, bytes_max = _read_context(settings, wanted_tasks[index]), logged_bytes_max(settings.limits)
+            context = _read_context(settings, wanted_tasks[index])
+            bytes_max = logged_bytes_max(settings.limits)
             files += list_splits(source.format, source.urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
@@ -431,7 +451,8 @@ def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, 
     combines = batches and isinstance(job.first.reduce, BuiltinReducer)
     if size != InputSection().split_bytes or not (combines or writes_partitions):
         return settings
-    size_max, slot_count = size * _SPLIT_FACTOR_MAX, 0
+    size_max = size * _SPLIT_FACTOR_MAX
+    slot_count = 0
     while size < size_max and input_bytes > 2 * size * (_SPLITS_PER_SLOT - 1):
         slot_count = slot_count or max(1, slots())  # Lazy: small inputs need no request to the masters.
         if -(-input_bytes // (2 * size)) < _SPLITS_PER_SLOT * slot_count:
@@ -461,12 +482,15 @@ def _check_sources(
     """Validate each source's files and decide how to cut them. Also return the indices of those that stay whole."""
     from jobrunner.submission.input_check import check_files, split_compressed
 
-    files, unsplittable = list["InputFile"](), set[int]()
+    files = list["InputFile"]()
+    unsplittable = set[int]()
     for index, (source, tasks) in enumerate(zip(spec.sources, spec.map_tasks, strict=True)):
         own: Sequence[InputFile] = [file for file in listing.files if file.source == index]
-        context, function = _read_context(settings, tasks), job.sources[index].map
+        context = _read_context(settings, tasks)
+        function = job.sources[index].map
         if source.format.chooses_splits:
-            own, whole = _with_starts(own, source.format, context), set[int]()
+            own = _with_starts(own, source.format, context)
+            whole = set[int]()
         elif not tasks or source.format.one_record_per_file:
             whole = check_files(own, source.format, context)
         else:
@@ -680,7 +704,10 @@ def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWith
     """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
     chunk_bytes = cluster.settings.limits.chunk_bytes
     others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
-    missing = cluster.connection.call(HaveBlobs(others), BlobsHeld).missing if others else []
+    if others:
+        missing = cluster.connection.call(HaveBlobs(others), BlobsHeld).missing
+    else:
+        missing = []
     for name in missing:
         data = built.blobs[name]
         for offset in range(0, len(data), chunk_bytes):

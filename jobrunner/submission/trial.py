@@ -44,10 +44,13 @@ def first_splits(
     found = []
     for source, plan in enumerate(input_plans(spec, settings)):
         splits = [split for split in source_splits(spec, source, files, settings.input, uncut) if split]
-        function, kept, left = job.sources[source].map, 1, spec.limit
+        function = job.sources[source].map
+        kept = 1
+        left = spec.limit
         batches = is_batch(function) or stream_of(function) == "batches"
         while kept < len(splits) and (count := _count(plan, files, splits[kept - 1], left, batches=batches)) < left:
-            kept, left = kept + 1, left - count
+            kept = kept + 1
+            left = left - count
         found.append((kept, left))
     return tuple(found)
 
@@ -64,6 +67,9 @@ def _count(plan: InputPlan, files: Sequence[InputFile], split: list[FileRange], 
                 for _ in reader.batches() if batches else reader:
                     pass
     except Exception as error:  # A custom format is user code.
-        reason = error.message if isinstance(error, JobrunnerError) else summary(error)
+        if isinstance(error, JobrunnerError):
+            reason = error.message
+        else:
+            reason = summary(error)
         raise SpecError(f"limit: cannot count the first records of the input: {reason}") from error
     return most - budget.left

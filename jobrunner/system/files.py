@@ -51,7 +51,9 @@ def make_directories(path: str | os.PathLike[str], *, levels: int) -> None:
 
 def start_of(offset: int, size: int) -> int:
     """Clamp a read offset to `size` bytes. A negative offset is relative to the end."""
-    return max(0, size + offset) if offset < 0 else min(offset, size)
+    if offset < 0:
+        return max(0, size + offset)
+    return min(offset, size)
 
 
 class _NamedFile(io.FileIO):
@@ -224,7 +226,9 @@ class RealFiles:
         def open_file() -> int:
             return os.open(path, flags | os.O_CLOEXEC, 0o600)
 
-        return _with_descriptor(path, open_file) if self._waits else open_file()
+        if self._waits:
+            return _with_descriptor(path, open_file)
+        return open_file()
 
 
 def write_atomically(

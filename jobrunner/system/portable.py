@@ -46,10 +46,13 @@ REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
 KERNEL_DIRECTORIES = ("/proc/", "/sys/") if LINUX else ()  # Their files describe processes and devices.
 MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in fstab format. May be empty.
 
-_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_CGROUPS = Path("/sys/fs/cgroup")
+_OWN_CGROUPS = Path("/proc/self/cgroup")
 _CPUS = Path("/proc/cpuinfo" if LINUX else os.devnull)
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
@@ -361,7 +364,9 @@ def recent_children(pid: int) -> list[int]:
 
 def thread_count() -> int:
     """Count this process's threads, including native threads started by libraries."""
-    return len(os.listdir("/proc/self/task")) if LINUX else int(psutil.Process().num_threads())
+    if LINUX:
+        return len(os.listdir("/proc/self/task"))
+    return int(psutil.Process().num_threads())
 
 
 def descriptor_end() -> int:

@@ -51,7 +51,8 @@ def check_input_format(
     expected:           The records that the format must produce.
     detects_truncation: False if a truncated record looks like a complete one, as a line of text does.
     """
-    format, url = pickle.loads(pickle_code(input_format(format))), os.fspath(source)
+    format = pickle.loads(pickle_code(input_format(format)))
+    url = os.fspath(source)
     assert isinstance(format, InputFormat)
     is_splittable = isinstance(format, FileInputFormat) and not format.check_files([stat_input(url)], ReadContext())
     records = _read(format, url)
@@ -110,7 +111,8 @@ def check_output_format(
     reader:             The format that reads the part. By default, it is read as `open_output` does.
     detects_truncation: As in `check_input_format`.
     """
-    format, pairs = pickle.loads(pickle_code(output_format(format))), list(pairs)
+    format = pickle.loads(pickle_code(output_format(format)))
+    pairs = list(pairs)
     assert isinstance(format, OutputFormat)
     _require(bool(pairs), "there are no pairs, so the format cannot be tested")
     records = pairs if expected is None else list(expected)
@@ -145,12 +147,16 @@ def check_row_format(
     expected: The records that reading the part must produce. By default, the rows as dicts, with None for a missing
               field. For the other arguments, see `check_output_format`.
     """
-    format, rows = pickle.loads(pickle_code(output_format(format))), capture_rows(rows)
+    format = pickle.loads(pickle_code(output_format(format)))
+    rows = capture_rows(rows)
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
     _require(format.writes_rows(), f"{type(format).__name__} does not implement open_rows()")
     blank = dict.fromkeys(field_names(rows))
-    records = [blank | row for row in rows] if expected is None else list(expected)
+    if expected is None:
+        records = [blank | row for row in rows]
+    else:
+        records = list(expected)
     buffer = RowBuffer(format)
     buffer.add_all(rows)
     (batch,) = (batch for _, batches in buffer.parts() for batch in batches)
@@ -171,17 +177,21 @@ class _Part:
 
     def __init__(self, format: OutputFormat, reader: FileInputFormat | None, path: Path) -> None:
         self.path = path
-        self._format, self._reader = format, reader
+        self._format = format
+        self._reader = reader
         self._types: list[Any] = []
         self._columns: dict[str, Any] | None = None  # Set for rows.
 
     def round_trip_rows(self, buffer: RowBuffer, batches: list[Any]) -> list[Any]:
-        file, plan = io.BytesIO(), OutputPlan("", "error", deepcopy(self._format), self._format.extension)
+        file = io.BytesIO()
+        plan = OutputPlan("", "error", deepcopy(self._format), self._format.extension)
         with writing_rows(plan, file, buffer.file_schema()) as writer:
             for batch in batches:
                 writer.write_batch(batch)
         self._columns = json.loads(buffer.types or buffer.schema)
-        return self.read(file.getvalue()) if batches or file.tell() else []
+        if batches or file.tell():
+            return self.read(file.getvalue())
+        return []
 
     def round_trip(self, count: int, write: Callable[[PartWriter], None]) -> list[Any]:
         file = io.BytesIO()
@@ -189,20 +199,27 @@ class _Part:
             write(writer)
         _require(writer.records == count, f"the writer counted {writer.records} of {count} pairs")
         self._types = json.loads(writer.stats.schema or writer.stats.types or "[]")
-        return self.read(file.getvalue()) if count or file.tell() else []  # Empty files are never opened.
+        # Empty files are never opened.
+        if count or file.tell():
+            return self.read(file.getvalue())
+        return []
 
     def read(self, data: bytes) -> list[Any]:
         self.path.write_bytes(data)
         if self._reader is not None:
             return _read(self._reader, str(self.path))
         file = InputFile(str(self.path), len(data), -1)
-        part = StoredPart(self.path.name, file, self._types, lambda: iter([data]), lambda: io.BytesIO(data))
+        part = StoredPart(
+            name=self.path.name,
+            file=file,
+            types=self._types,
+            blocks=lambda: iter([data]),
+            open=lambda: io.BytesIO(data),
+        )
         if self._columns is None:
             return list(deepcopy(self._format).read_back(part))
-        blank, rows = (
-            dict.fromkeys(self._columns),
-            deepcopy(self._format).read_rows(replace(part, columns=self._columns)),
-        )
+        blank = dict.fromkeys(self._columns)
+        rows = deepcopy(self._format).read_rows(replace(part, columns=self._columns))
         return [blank | row if type(row) is dict else row for row in rows]
 
 
@@ -252,7 +269,8 @@ def _read(
 
 def _check_truncation(data: bytes, read: Callable[[bytes], list[Any]]) -> None:
     """Check that each prefix raises, or has a prefix of the records and ends between two of them."""
-    records, clean_ends = read(data), Counter[int]()
+    records = read(data)
+    clean_ends = Counter[int]()
     for size in _offsets(len(data)):
         try:
             some = read(data[:size])

@@ -113,7 +113,10 @@ def run_inline(
 
 def _cut_splits(job: Job, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
     """Return (input index, records) for each split. Raises SpecError."""
-    inputs = [list(records)] if job.has_uniform_inputs else [list(some) for some in records]
+    if job.has_uniform_inputs:
+        inputs = [list(records)]
+    else:
+        inputs = [list(some) for some in records]
     if not job.has_uniform_inputs and len(inputs) != len(job.sources):
         raise SpecError(f"records: found {len(inputs)} lists, allowed: {len(job.sources)}, one for each of Job.inputs")
     splits = []

@@ -53,7 +53,8 @@ class LocalCluster:
         """
         resolved = resolve_settings(settings)
         self._settings = _with_masters(resolved, masters)
-        self._workers, self._slots = workers, slots
+        self._workers = workers
+        self._slots = slots
         self._own = directory is None
         self.directory = Path(directory or tempfile.mkdtemp(prefix="jobrunner-test-"))
         self._env = dict(env or {})

@@ -42,7 +42,8 @@ def collect(get: Get, job: str) -> dict[str, Any]:
     stages = [stage for stage in status["stages"] if stage["attempts"]["started"]]
     if sum(stage["tasks"] for stage in status["stages"]) <= TASKS_MAX:
         for stage in stages:
-            start, rows = 0, 1
+            start = 0
+            rows = 1
             while rows and start < stage["tasks"]:
                 page = fetch(f"{path}/stages/{stage['name']}/columns?from={start}")
                 rows = len(base64.b64decode(page["columns"]["state"]))
@@ -69,7 +70,9 @@ def _sample_failures(failed: list[dict[str, Any]], first: str | None) -> list[st
 def make_page(responses: dict[str, Any], job: str, made_at: str) -> str:
     """Return the HTML. `made_at` is when the responses were fetched, in RFC 3339 format."""
     files = join_files()
-    script, plot, style = files["page.js"], files["plot.js"], files["page.css"]
+    script = files["page.js"]
+    plot = files["plot.js"]
+    style = files["page.css"]
     hashes = f"{_hash(script)} {_hash(plot)}"
     policy = f"default-src 'none'; script-src {hashes}; style-src {_hash(style)}; img-src data:; base-uri 'none'"
     data = json.dumps(responses, separators=(",", ":")).replace(

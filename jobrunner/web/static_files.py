@@ -17,7 +17,8 @@ import msgspec
 
 STATIC = Path(__file__).with_name("static")
 _KINDS = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
-_IMMUTABLE, _NEVER = "max-age=31536000, immutable", "no-cache"
+_IMMUTABLE = "max-age=31536000, immutable"
+_NEVER = "no-cache"
 _IMPORT = re.compile(r'\bimport\s*(?:(\{[^}]*\}|\* as \w+)\s*from\s*)?"(\.[^"]+)";?')
 _EXPORTS = re.compile(r"\bexport\s*\{([^}]*)\};?")
 _EXPORT = re.compile(r"^export (?=(?:async )?(?:const|function|class) (\w+))", re.MULTILINE)
@@ -30,9 +31,11 @@ class StaticFile(msgspec.Struct, frozen=True):
 
 def read_static_files() -> dict[str, StaticFile]:
     """Return all servable files by URL path. No other file is ever served."""
-    page, files = (STATIC / "index.html").read_text(), {}
+    page = (STATIC / "index.html").read_text()
+    files = {}
     for name, text in join_files().items():
-        data, kind = text.encode(), _KINDS[Path(name).suffix]
+        data = text.encode()
+        kind = _KINDS[Path(name).suffix]
         path = f"static/{hashlib.sha256(data).hexdigest()[:16]}/{name}"
         page = page.replace(f'"static/{name}"', f'"{path}"')
         files[f"/{path}"] = StaticFile(data, {"Content-Type": f"{kind}; charset=utf-8", "Cache-Control": _IMMUTABLE})
@@ -71,7 +74,9 @@ def _join(name: str, joined: dict[str, str]) -> None:
         if other not in joined:
             _join(other, joined)
         wanted = (names or "").removeprefix("* as ").replace(" as ", ": ")
-        return f"const {wanted} = {_variable(other)};" if wanted else ""
+        if not wanted:
+            return ""
+        return f"const {wanted} = {_variable(other)};"
 
     def give(match: re.Match[str]) -> str:
         for each in match[1].split(","):

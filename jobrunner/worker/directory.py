@@ -88,7 +88,8 @@ def open_directory(path: str, cluster_id: str) -> Directory:
     try:
         with open(file, "rb") as stored:
             identity = json.loads(stored.read())
-        directory_id, owner = DirectoryId(identity["uuid"]), identity["cluster_id"]
+        directory_id = DirectoryId(identity["uuid"])
+        owner = identity["cluster_id"]
     except (ValueError, KeyError, TypeError) as error:
         os.close(lock)
         raise CorruptData(f"{file}: {error!r}", path=file) from None
@@ -275,7 +276,8 @@ class Janitor:
         self, cluster_dir: str, *, jobs_max: int, running: Callable[[], set[JobId]], finished: Sequence[str] = (),
         limits: ResumeSection = ResumeSection(),
     ) -> None:  # fmt: skip
-        self._finished, self._limits = finished, limits
+        self._finished = finished
+        self._limits = limits
         self._prune_at = time.monotonic() + _PERIOD_S
         self._cluster_dir = cluster_dir
         self._jobs_max = jobs_max
@@ -304,9 +306,11 @@ class Janitor:
                 async with asyncio.timeout(_PERIOD_S):
                     await self._due.wait()
             self._due.clear()
-            paths, self._paths = self._paths, []
+            paths = self._paths
+            self._paths = []
             prunes = time.monotonic() >= self._prune_at
-            self._prune_at = time.monotonic() + _PERIOD_S if prunes else self._prune_at
+            if prunes:
+                self._prune_at = time.monotonic() + _PERIOD_S
             left = await asyncio.to_thread(_remove_all, [*paths, *stuck])
             for path in set(left).difference(stuck):
                 logger.warning("cannot delete %s; retrying every %g s", path, _PERIOD_S)

@@ -102,7 +102,13 @@ def sample_url(text: str) -> UrlSample:
         del files[len(files) // 2 :]
     digests = [_digest(file) for file in files[:_DIGESTS_MAX]]
     return UrlSample(
-        url, kind, files, len(files) == len(listed), digests, _marker_directory(url, kind), is_on_overlay(url)
+        url=url,
+        kind=kind,
+        files=files,
+        is_complete=len(files) == len(listed),
+        digests=digests,
+        marker_directory=_marker_directory(url, kind),
+        is_on_overlay=is_on_overlay(url),
     )
 
 
@@ -121,7 +127,9 @@ def _marker_directory(url: str, kind: _Kind) -> str:
         directory = _parent(directory)
     if found != "directory":
         raise OSError(f"{shown_url(directory)} is not a directory")
-    return _parent(directory) if _is_output(directory) else directory
+    if _is_output(directory):
+        return _parent(directory)
+    return directory
 
 
 def _is_output(directory: str) -> bool:
@@ -146,7 +154,10 @@ def compare_url(request: CompareUrl) -> UrlComparison:
     if request.marker and _kind(request.marker) == "missing":
         return UrlComparison(sees_marker=False)
     # A listing avoids one request per file. Its URLs differ from the client's if the mount is behind a symlink.
-    listed = {file.url: file for file in list_first(sample.url, FILES_MAX + 1)[0]} if sample.files else {}
+    if sample.files:
+        listed = {file.url: file for file in list_first(sample.url, FILES_MAX + 1)[0]}
+    else:
+        listed = {}
     digests = dict(zip((file.url for file in sample.files), sample.digests, strict=False))
     differences = ((file.url, _difference(file, listed.get(file.url), digests.get(file.url))) for file in sample.files)
     first = dict(islice(((url, text) for url, text in differences if text), _DIFFERENCES_MAX))
@@ -180,7 +191,9 @@ def _difference(expected: InputFile, listed: InputFile | None, digest: str | Non
     # A job would treat such a difference as changed input and fail.
     if min(found.mtime_ns, expected.mtime_ns) >= 0 and found.mtime_ns != expected.mtime_ns:
         return "has a different modification time"
-    return "has a different etag" if found.etag and expected.etag and found.etag != expected.etag else ""
+    if found.etag and expected.etag and found.etag != expected.etag:
+        return "has a different etag"
+    return ""
 
 
 # --- storage-independent file access ---
@@ -196,14 +209,18 @@ def _open(url: str) -> tuple[Any, str]:
 
 def _parent(url: str) -> str:
     """Return the parent directory. A root, such as a bucket, is its own parent."""
-    return url if not is_local(url) and url == server_of(url) else posixpath.dirname(url)
+    if not is_local(url) and url == server_of(url):
+        return url
+    return posixpath.dirname(url)
 
 
 def _kind(url: str) -> _Kind:
     filesystem, path = _open(url)
     filesystem.invalidate_cache()
     try:
-        return "directory" if filesystem.info(path or "/")["type"] == "directory" else "files"
+        if filesystem.info(path or "/")["type"] == "directory":
+            return "directory"
+        return "files"
     except (FileNotFoundError, NotADirectoryError):
         return "missing"
 
@@ -225,7 +242,10 @@ def _delete(url: str) -> None:
 
 def _reason(error: Exception) -> str:
     is_plain = isinstance(error, OSError | SpecError)
-    text = (getattr(error, "strerror", None) or str(error)) if is_plain else f"{type(error).__name__}: {error}"
+    if is_plain:
+        text = getattr(error, "strerror", None) or str(error)
+    else:
+        text = f"{type(error).__name__}: {error}"
     text = " ".join(shown_url(str(text)).split()) or type(error).__name__
     return text[:_REASON_CHARS_MAX].encode(errors="backslashreplace").decode()
 

@@ -139,7 +139,9 @@ def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, 
             file.seek(start)
             return LogRead(file.read(bytes_max), start, total)
     except FileNotFoundError:  # The attempt wrote nothing, or its job's logs were deleted.
-        return LogRead(b"", 0, 0) if os.path.isdir(os.path.join(cluster_dir, "jobs", attempt.job)) else None
+        if not os.path.isdir(os.path.join(cluster_dir, "jobs", attempt.job)):
+            return None
+        return LogRead(b"", 0, 0)
 
 
 def prune_logs(cluster_dir: str, jobs_max: int, running: Container[str] | None = None) -> None:
@@ -165,14 +167,19 @@ def _make_space(jobs: str, oldest_first: list[str]) -> None:
     Small logs are thus kept on a disk that is full for other reasons, where deleting them would not help.
     """
     disk = os.statvfs(jobs)
-    free_bytes, free_inodes = disk.f_bavail * disk.f_frsize, disk.f_favail
+    free_bytes = disk.f_bavail * disk.f_frsize
+    free_inodes = disk.f_favail
     lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_SHARE, _LOW_BYTES)
     lacks_inodes = free_inodes < disk.f_files // _LOW_SHARE
     if not (lacks_bytes or lacks_inodes):
         return
     usages = [_usage(path) for path in oldest_first]
-    excess_bytes = sum(size for size, _ in usages) - free_bytes if lacks_bytes else 0
-    excess_inodes = sum(inodes for _, inodes in usages) - free_inodes if lacks_inodes else 0
+    excess_bytes = 0
+    if lacks_bytes:
+        excess_bytes = sum(size for size, _ in usages) - free_bytes
+    excess_inodes = 0
+    if lacks_inodes:
+        excess_inodes = sum(inodes for _, inodes in usages) - free_inodes
     for path, (size, inodes) in zip(oldest_first, usages, strict=True):
         if excess_bytes <= 0 and excess_inodes <= 0:
             return
@@ -290,7 +297,8 @@ class LogStore:
                     logger.warning("%s: cannot upload its logs to %s: %s", attempt, shown_url(self._url), error)
         with self._lock:
             self._waiting -= 1
-            skipped, self._skipped = self._skipped, 0
+            skipped = self._skipped
+            self._skipped = 0
         if skipped:
             logger.warning("skipped the logs of %d attempts: %s is too slow", skipped, shown_url(self._url))
 

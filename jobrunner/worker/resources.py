@@ -49,7 +49,9 @@ def find_gpus(setting: str, environ: Mapping[str, str] | None = None, devices: s
 
 def gpus_of_worker(gpus: tuple[str, ...], number: int, workers: int) -> tuple[str, ...]:
     """Return the share of this host's GPUs for worker `number` of `workers`."""
-    return gpus[number % workers :: workers] if workers > 1 else gpus
+    if workers > 1:
+        return gpus[number % workers :: workers]
+    return gpus
 
 
 # Enforcement of per-attempt memory limits.
@@ -86,9 +88,12 @@ class MemoryWatch:
 
         Each is paired with None if it must be warned (possibly again), or with its size in bytes if it must be killed.
         """
-        before, self._warned = self._warned, {}
+        before = self._warned
+        self._warned = {}
         for watched in running:
-            size = tree_bytes(watched.pid) if watched.pid and watched.limit else 0
+            size = 0
+            if watched.pid and watched.limit:
+                size = tree_bytes(watched.pid)
             if size <= watched.limit:
                 continue
             warned = self._warned[watched.token] = before.get(watched.token, now)
@@ -124,5 +129,8 @@ def worker_capacity(
     `has_reservation` means that an external scheduler, such as Ray, has reserved one CPU per slot. Raises SpecError.
     """
     gpus = gpus_of_worker(find_gpus(settings.worker.gpus), number, workers)
-    milli_cpus = 1_000 * slots if has_reservation else 1_000 * cpu_count() // workers
+    if has_reservation:
+        milli_cpus = 1_000 * slots
+    else:
+        milli_cpus = 1_000 * cpu_count() // workers
     return Capacity(milli_cpus, memory_share(settings.worker.memory_bytes, slots=slots) * slots, len(gpus)), gpus

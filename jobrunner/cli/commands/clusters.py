@@ -111,7 +111,9 @@ def _ray_status(where: ClusterOptions) -> "RayStatus | None":
 
     try:
         directory = locate(where).directory
-        cluster = ClusterDir.read(directory) if directory else None
+        cluster = None
+        if directory:
+            cluster = ClusterDir.read(directory)
     except SpecError:
         return None  # `open_client` raises this error again, with more detail.
     if cluster is None or cluster.file.ray is None:

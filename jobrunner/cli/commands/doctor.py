@@ -55,7 +55,9 @@ def doctor(
     for url in report.urls:
         if url.access:
             print(f"{url.url}: {_ACCESS[url.access]}", file=sys.stderr)
-    found = _count(len(report.problems), "problem") if report.problems else "no problems"
+    found = "no problems"
+    if report.problems:
+        found = _count(len(report.problems), "problem")
     print(
         f"checked {_count(report.masters, 'master')} and {_count(report.workers, 'worker')}: {found}", file=sys.stderr
     )

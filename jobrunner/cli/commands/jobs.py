@@ -86,7 +86,9 @@ def time_of(text: str, now: datetime | None = None) -> datetime:
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise SpecError(f"--since: found {text!r}, allowed: 30m, 2h, 3d, 1w, 2026-11-22 or 2026-11-22T18:00") from None
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    if moment.tzinfo:
+        return moment
+    return moment.replace(tzinfo=UTC)
 
 
 def day_of(text: str, now: datetime | None = None) -> tuple[datetime, datetime]:
@@ -199,7 +201,10 @@ def history(
         if what == CLUSTER:
             value, text = _cluster_history(client)
         else:
-            value, text = _lock_history(client, what) if what.startswith(LOCK_PREFIX) else _job_history(client, what)
+            if what.startswith(LOCK_PREFIX):
+                value, text = _lock_history(client, what)
+            else:
+                value, text = _job_history(client, what)
     print(to_json(value) if as_json else text)
 
 

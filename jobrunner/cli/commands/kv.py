@@ -66,7 +66,10 @@ def put(
       jobrunner kv put config/rate 5
       jobrunner kv put config/rate 6 --if-modified 17      only if last modified at revision 17
     """
-    data = sys.stdin.buffer.read() if value == "-" else value.encode()
+    if value == "-":
+        data = sys.stdin.buffer.read()
+    else:
+        data = value.encode()
     with open_client(where) as client:
         written = client.kv.put(key, data, if_modified=if_modified)
     if written is None:

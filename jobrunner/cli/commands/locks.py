@@ -98,7 +98,9 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
             while held.state is LeaseState.HELD:
                 if dead := reap_child(process.pid):
                     status = process.returncode = dead[1]
-                    return status if status >= 0 else 128 - status
+                    if status >= 0:
+                        return status
+                    return 128 - status
                 time.sleep(_POLL_S)
             return None
         finally:

@@ -58,7 +58,10 @@ def logs(
         wanted = find_path(client, what)
         located = located.with_settings(client.settings)
         has_store = bool(client.settings.worker.logs_url)
-        others = [one.address for one in client.cluster().workers if one.state != "lost"] if has_store else []
+        if has_store:
+            others = [one.address for one in client.cluster().workers if one.state != "lost"]
+        else:
+            others = []
         while True:
             ended = not follow or _job_ended(client, wanted)  # Check first, so that no final lines are missed.
             _print_all(client, located, wanted, printer, failed=failed, others=others)
@@ -149,7 +152,10 @@ def _attempts(client: "Client", wanted: AttemptId | TaskId | str, *, failed: boo
 def _job_ended(client: "Client", wanted: AttemptId | TaskId | str) -> bool:
     from jobrunner.client.handle import ENDED
 
-    job = wanted if isinstance(wanted, str) else wanted.job
+    if isinstance(wanted, str):
+        job = wanted
+    else:
+        job = wanted.job
     return client.job(job).status().state in ENDED
 
 

@@ -257,7 +257,10 @@ def _restored_settings(
     """Return the settings from `config` or else the backup, with environment and flag overrides applied."""
     from tempfile import NamedTemporaryFile
 
-    count = backup.about.masters if masters is None else masters
+    if masters is None:
+        count = backup.about.masters
+    else:
+        count = masters
     sets = [f"cluster.masters={count}", *sets]
     if config is not None:
         return settings_of(ClusterOptions(), config=config, sets=sets)
@@ -298,12 +301,17 @@ def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]
 
 def _backup_text(file: Path, backup: "Backup", size: int) -> str:
     about = backup.about
-    doubt = "" if about.complete else " (no quorum: entries committed later are missing)"
+    doubt = " (no quorum: entries committed later are missing)"
+    if about.complete:
+        doubt = ""
     return f"{file}: {size} bytes, cluster {about.cluster_id} up to entry {about.index} of epoch {about.epoch}{doubt}"
 
 
 def _master_line(master: "SurvivingMaster") -> str:
-    log = "" if master.log is None else f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
+    if master.log is None:
+        log = ""
+    else:
+        log = f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
     if master.problem or master.log is None:
         return f"master {master.master_id}: cannot be used: {master.problem}" + (f" ({log})" if log else "")
     return f"master {master.master_id}: {log}, known to be committed up to {master.log.commit}"
@@ -367,7 +375,8 @@ def add(
 
     if master_id is not None and replace is not None:
         raise SpecError("--id and --replace: found both, allowed: one of them")
-    home, timeout_s = directory or HOME, _timeout_s(directory, connect_timeout)
+    home = directory or HOME
+    timeout_s = _timeout_s(directory, connect_timeout)
     if replace is not None:
         replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:

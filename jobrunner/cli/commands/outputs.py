@@ -138,8 +138,11 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
     from jobrunner.storage.urls import canonical_url
     from jobrunner.submission.prepare import this_user
 
-    user, running = this_user(), set[str]()
-    shared = checkpoint_store(canonical_url(checkpoint)) if checkpoint else None
+    user = this_user()
+    running = set[str]()
+    shared = None
+    if checkpoint:
+        shared = checkpoint_store(canonical_url(checkpoint))
     stores: list[Store] = [cache_store()]
     if _has_cluster(where):
         # A stopped cluster must not delay `gc` for the whole of limits.connect_timeout_ms.
@@ -158,7 +161,10 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
                     continue
                 history = History(lineage)
                 history.add(store)
-                what = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
+                if history.runs:
+                    what = f"job {history.latest.job} with output {history.latest.output}"
+                else:
+                    what = lineage
                 line = f"{what}: {len(history.tasks)} finished tasks in {store}"
                 if any(run.job in running for run in history.runs.values()):
                     print(f"{line}; still running")
@@ -202,7 +208,10 @@ def _has_cluster(where: ClusterOptions) -> bool:
 
 
 def _line(one: "Leftover", running: set[str], output: str) -> str:
-    what = f"job {one.job}: {one.files} files" if one.job else f"{len(one.uploads)} unfinished uploads"
+    if one.job:
+        what = f"job {one.job}: {one.files} files"
+    else:
+        what = f"{len(one.uploads)} unfinished uploads"
     if one.job in running:
         return f"{what}; still running"
     return what + (

@@ -78,7 +78,11 @@ def replay(
         home = Path(scratch, "home")
         home.mkdir()
         prepared = _prepare(where, attempt, target, home)
-        output = output.absolute() if output is not None else None  # The job may change the current directory.
+        # The job may change the current directory.
+        if output is not None:
+            output = output.absolute()
+        else:
+            output = None
         began = time.monotonic()
         done = _run(attempt, prepared, final=output is not None, debug=debug)
         print(f"{attempt} succeeded locally in {time.monotonic() - began:.2f} s: {_summary(done)}", file=sys.stderr)
@@ -93,7 +97,10 @@ def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
     job, slash, rest = what.partition("/")
     if is_job_prefix(job):
         directory = locate(where).directory
-        known = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")] if directory is not None else []
+        if directory is not None:
+            known = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")]
+        else:
+            known = []
         if not known:
             with open_client(where) as client:
                 return find_path(client, what)
@@ -112,7 +119,8 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home
     from jobrunner.runtime.replay import Replay, plan_of
 
     plan_file, code_file, located, stores = _find_plan_and_code(where, attempt, home.parent)
-    plan, submitted = plan_of(plan_file, attempt)[0], Path(code_file).read_bytes()
+    plan = plan_of(plan_file, attempt)[0]
+    submitted = Path(code_file).read_bytes()
     plan, code = plan_replay(plan, submitted, attempt, stores, load_target(target).job if target else None)
     files = [str(home.with_name(name)) for name in ("plan", "code")]
     Path(files[0]).write_bytes(encode_plan(plan))

@@ -78,11 +78,13 @@ def run(
       jobrunner run wordcount.py books/ --limit 100 --inline
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
-    where, sets = ClusterOptions(cluster, directory, token_file, connect_timeout), sets or []
+    where = ClusterOptions(cluster, directory, token_file, connect_timeout)
+    sets = sets or []
     load_settings = partial(settings_of, where, config=config, sets=sets)
     is_inline = bool(arguments.options.get("inline"))
     has_cluster = bool(cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not is_inline))
-    launch, prints = select_options(LaunchOptions, arguments.options), "output" not in arguments.options
+    launch = select_options(LaunchOptions, arguments.options)
+    prints = "output" not in arguments.options
     if ray_address:
         launch["ray"] = ray_address
     ray = bool(launch.get("ray"))
@@ -164,7 +166,9 @@ def wait(
 def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
     """Raise SpecError if the result cannot be printed."""
     if as_json or has_cluster:
-        when = "with --json" if as_json else "on a running cluster, or on Ray"
+        when = "on a running cluster, or on Ray"
+        if as_json:
+            when = "with --json"
         raise SpecError(f"--output: found none, allowed {when}: the URL of a directory to create")
 
 
@@ -283,7 +287,8 @@ def _run_on_cluster(
     with open_client(where, config=config, sets=sets) as client:
         job, request = _load(arguments)
         file_format = output_format(job.output_format)
-        handle, slots = submission.submit(client, job, request), _usable_slots(job, request, client.slots)
+        handle = submission.submit(client, job, request)
+        slots = _usable_slots(job, request, client.slots)
         _follow(
             handle,
             where,
@@ -300,7 +305,10 @@ def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRe
     from jobrunner.protocol.secret_masking import mask_command
     from jobrunner.submission.prepare import make_request
 
-    target = load_target(arguments.target) if isinstance(arguments.target, str) else arguments.target()
+    if isinstance(arguments.target, str):
+        target = load_target(arguments.target)
+    else:
+        target = arguments.target()
     job = _with_overrides(target.job, arguments.overrides)
     if prints and is_table(job.output_format):
         job = _with_overrides(job, {"output_format": "jsonl"})
@@ -391,7 +399,10 @@ def _conclude(
         for note in failure_notes(status):
             error.add_note(note)
         if status.error and ran_user_code(status, status.error.attempt or ""):
-            options = ClusterOptions(directory=kept) if kept else where or ClusterOptions()
+            if kept:
+                options = ClusterOptions(directory=kept)
+            else:
+                options = where or ClusterOptions()
             error.add_note(f"to replay it locally: jobrunner replay {status.error.attempt}{options.arguments()}")
         if end.is_resumable if end else where is not None and not limit_note_of(status):
             add_resume_note(error, status.command)

@@ -37,7 +37,8 @@ token = typer.Typer(
 RoleName = Literal["view", "submit", "operate"]
 NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
 _SOON_S, _LATER_S = 60, 600  # Ticket lifetime if we open the browser, and if the user does.
-_DAY_S, _DAYS_MAX = 86_400, 3_650
+_DAY_S = 86_400
+_DAYS_MAX = 3_650
 
 
 @takes_cluster
@@ -71,8 +72,11 @@ def ui(
     """
     located = locate(where)
     with open_client(where) as client:
-        settings, info = client.settings, client.cluster(stale=True)
-        query = _query_of(find_path(client, what)) if what else ""
+        settings = client.settings
+        info = client.cluster(stale=True)
+        query = ""
+        if what:
+            query = _query_of(find_path(client, what))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
     wanted = _TicketRequest(role, user, _SOON_S if browser and _has_browser() else _LATER_S)
     addresses = sorted(located.addresses, key=lambda each: each != leader_address(info))
@@ -199,7 +203,13 @@ def create(
     with open_client(where) as client:
         found = client.kv.get(generation_key(name))
     generation = found.modified if found else 0
-    grant = Grant(GrantKind.TOKEN, WebRole[role.upper()], name, generation, int(time.time()) + days * _DAY_S)
+    grant = Grant(
+        kind=GrantKind.TOKEN,
+        role=WebRole[role.upper()],
+        user=name,
+        generation=generation,
+        expires_s=int(time.time()) + days * _DAY_S,
+    )
     print(Signer(located.token).sign(grant))
 
 

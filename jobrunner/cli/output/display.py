@@ -111,7 +111,9 @@ class PlainDisplay:
             return
         if self._state is None:
             print(f"job {status.id} ({status.name}) -> {status.output}", file=self._stream)
-        self._line, self._state, self._shown_at = line, state, now
+        self._line = line
+        self._state = state
+        self._shown_at = now
         print(progress_line(status), file=self._stream, flush=True)
 
     def write(self, text: str) -> None:
@@ -196,7 +198,8 @@ class IdleSlotsHint:
     """
 
     def __init__(self, slots: Callable[[], int], show: Callable[[str], None], after_s: float = _IDLE_S) -> None:
-        self._slots, self._show = slots, show
+        self._slots = slots
+        self._show = show
         self._status: JobStatus | None = None
         self._timer = threading.Timer(after_s, self.suggest)  # The status does not change while a task runs.
         self._timer.daemon = True
@@ -216,7 +219,8 @@ class IdleSlotsHint:
         if status.resources != ResourceRequest() or not any(stage.running for stage in readers):
             return
         with contextlib.suppress(JobrunnerError, CancelledError):
-            tasks, slots = sum(stage.tasks for stage in readers), min(self._slots(), status.slots_max or sys.maxsize)
+            tasks = sum(stage.tasks for stage in readers)
+            slots = min(self._slots(), status.slots_max or sys.maxsize)
             if 2 * tasks <= slots:
                 found = f"{tasks} map task{'s' * (tasks > 1)} for {slots} slots"
                 self._show(f"jobrunner: this job has {found}; to use all slots, run it with --mappers {slots}")
@@ -254,7 +258,10 @@ class UserOutput:
         with open(path, "rb") as file:
             file.seek(self._read.get(path, 0))
             while self._bytes_left > 0 and (data := file.read(_READ_BYTES)):
-                whole = data if last or len(data) == _READ_BYTES else data[: data.rfind(b"\n") + 1]
+                if last or len(data) == _READ_BYTES:
+                    whole = data
+                else:
+                    whole = data[: data.rfind(b"\n") + 1]
                 if not whole:
                     return
                 self._read[path] = self._read.get(path, 0) + len(whole)
@@ -277,7 +284,9 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     except JobrunnerError:  # Only the workers may be able to read it.
         return hint
     parts = f"{url}{'/main' if len(output.manifest.outputs) > 1 else ''}{'/*' * len(format.partitioning())}/part-*"
-    return format.reading_hint(parts) if output.columns is None else format.row_reading_hint(parts)
+    if output.columns is None:
+        return format.reading_hint(parts)
+    return format.row_reading_hint(parts)
 
 
 def print_result(url: str, format: OutputFormat) -> None:
@@ -285,12 +294,16 @@ def print_result(url: str, format: OutputFormat) -> None:
     from jobrunner.commit.reader import open_output
     from jobrunner.formats.textual.text import TextWriter, encode_text, format_text
 
-    output, stdout = open_output(url, format=format), sys.stdout.buffer
+    output = open_output(url, format=format)
+    stdout = sys.stdout.buffer
     try:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
             is_json = not format.writes_rows() or not (format.shares_schema or format.partitioning())
-            records = None if format.is_text and (output.columns is None or is_json) else iter(output)
+            if format.is_text and (output.columns is None or is_json):
+                records = None
+            else:
+                records = iter(output)
         if records is None:
             stdout.writelines(block for part in output.parts for block in output.blocks(part))
         for is_pair, some in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):

@@ -48,7 +48,9 @@ def ray_object(ray: "RayStatus") -> dict[str, object]:
 
 def _seconds(left_s: float) -> float | None:
     """Round the time left, or return None if Ray reported no deadline."""
-    return None if math.isinf(left_s) else round(left_s, 1)
+    if math.isinf(left_s):
+        return None
+    return round(left_s, 1)
 
 
 def _actor_object(actor: "Actor") -> dict[str, object]:
@@ -80,7 +82,10 @@ def ray_lines(ray: "RayStatus") -> list[str]:
         lines.append(f"warning: placed, but its daemon is not running: {', '.join(stopped)}")
     for node, left_s in ray.draining.items():
         there = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
-        when = "" if math.isinf(left_s) else f" in {left_s:.0f} s"
+        if math.isinf(left_s):
+            when = ""
+        else:
+            when = f" in {left_s:.0f} s"
         lines += [f"warning: Ray is draining node {node}{when}: {', '.join(there)}"] if there else []
     if ray.quorum_survives_node_loss is False:
         lines.append(f"warning: {ONE_NODE}")
@@ -98,7 +103,9 @@ def to_json(value: object) -> str:
 def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
     """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
     view = cluster_view(info)
-    return view if ray is None else {**msgspec.structs.asdict(view), "ray": ray_object(ray)}
+    if ray is None:
+        return view
+    return {**msgspec.structs.asdict(view), "ray": ray_object(ray)}
 
 
 _RECORD_CHARS_MAX = 100
@@ -118,7 +125,9 @@ def progress_line(status: JobStatus) -> str:
     """Return the progress of a job on one line: `running: map 3/10 (2 running), reduce 0/4`."""
     stages = _stages_text(status.stages)
     line = f"{status.state.value}: {stages}"
-    return f"{line}; waiting for {waiting}" if (waiting := waiting_text(status)) else line
+    if waiting := waiting_text(status):
+        return f"{line}; waiting for {waiting}"
+    return line
 
 
 def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
@@ -128,7 +137,9 @@ def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
         return ""
     if text and now_ms is not None and status.waiting_since_ms:
         text += f", for {_age(now_ms - status.waiting_since_ms)}"
-    return f"{text}; {status.waiting_behind}" if status.waiting_behind else text
+    if status.waiting_behind:
+        return f"{text}; {status.waiting_behind}"
+    return text
 
 
 def _age(ms: int) -> str:
@@ -147,10 +158,13 @@ def position_note(position: RecordPosition) -> str:
 
 def end_line(status: JobStatus) -> str:
     """Return a one-line summary of a committed job."""
-    seconds = (
-        "" if status.finished_ms is None else f" in {max(0, status.finished_ms - status.submitted_ms) / 1000:.1f} s"
-    )
-    trial = f", {note}" if (note := limit_note_of(status)) else ""
+    if status.finished_ms is None:
+        seconds = ""
+    else:
+        seconds = f" in {max(0, status.finished_ms - status.submitted_ms) / 1000:.1f} s"
+    trial = ""
+    if note := limit_note_of(status):
+        trial = f", {note}"
     return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 
 
@@ -167,7 +181,10 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     ]
     lines += [f"warning    {text}" for text in status.not_promised]
     lines += [f"excluded   {worker}" for worker in status.excluded]
-    sharing = [f"queue {status.queue}"] if status.queue != DEFAULT_QUEUE else []
+    if status.queue != DEFAULT_QUEUE:
+        sharing = [f"queue {status.queue}"]
+    else:
+        sharing = []
     sharing += [f"priority {status.priority.value}"] if status.priority != Priority.NORMAL else []
     sharing += [f"at most {_count(status.slots_max, 'slot')}"] if status.slots_max else []
     lines += [f"sharing    {', '.join(sharing)}"] if sharing else []
@@ -197,7 +214,10 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
 
 def _moved_lines(status: JobStatus) -> list[str]:
     """Describe a job's inputs, its output so far and the estimated time remaining."""
-    lines = [f"reads      {', '.join(status.sources)}"] if status.sources else []
+    if status.sources:
+        lines = [f"reads      {', '.join(status.sources)}"]
+    else:
+        lines = []
     written = status.written
     if written.files:
         parts = f"{_count(written.records, 'record')}, {written.bytes} bytes in {_count(written.files, 'file')}"
@@ -210,13 +230,17 @@ def _moved_lines(status: JobStatus) -> list[str]:
 
 def _origin_lines(status: JobStatus) -> list[str]:
     """Describe the command and parameters that started a job."""
-    lines = [f"command    {status.command}"] if status.command else []
+    if status.command:
+        lines = [f"command    {status.command}"]
+    else:
+        lines = []
     return lines + [f"param      {name} = {value}" for name, value in status.params.items()]
 
 
 def _skew_lines(skew: JobSkew) -> list[str]:
     """Describe skewed partitions and heavy hitters."""
-    median, lines = skew.usual_bytes, []
+    median = skew.usual_bytes
+    lines = []
     for one in skew.partitions:
         if one.bytes >= _SKEW_FACTOR * max(1, median):
             text = f"partition {one.partition} has {one.bytes} bytes, {one.rows} rows; the median has {median} bytes"
@@ -226,11 +250,15 @@ def _skew_lines(skew: JobSkew) -> list[str]:
 
 
 def error_line(error: JobError) -> str:
-    where = f" in {error.attempt or error.task}" if error.attempt or error.task else ""
+    where = ""
+    if error.attempt or error.task:
+        where = f" in {error.attempt or error.task}"
     position = f", in {error.input.url}" if error.input else ""
     if error.input and error.input.offset >= 0:
         position = f", at byte {error.input.offset} of {error.input.url}"
-    record = f" ({shown_record(error.record)})" if error.record else ""
+    record = ""
+    if error.record:
+        record = f" ({shown_record(error.record)})"
     return f"{error.kind}{where}{position}{record}: {error.message}"
 
 
@@ -248,7 +276,8 @@ def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | No
     for job in jobs:
         done = sum(stage.done for stage in job.stages)
         tasks = sum(stage.tasks for stage in job.stages)
-        submitted, user = rfc3339(job.submitted_ms), job.user or "-"
+        submitted = rfc3339(job.submitted_ms)
+        user = job.user or "-"
         rows.append((job.id, job.state.value, f"{done}/{tasks}", submitted, user, job.name, job.output))
     heading, *lines = _table_lines(rows)
     parts = [heading]
@@ -264,11 +293,10 @@ def workers_text(info: ClusterInfo) -> str:
     workers = [("WORKER", "STATE", "ADDRESS", "PID", "HOST", "RUNNING")]
     for worker in info.workers:
         running = f"{len(worker.running)}/{worker.slots}"
-        state = (
-            f"{worker.state} ({worker.reason})"
-            if worker.reason and worker.state in ("draining", "avoided")
-            else worker.state
-        )
+        if worker.reason and worker.state in ("draining", "avoided"):
+            state = f"{worker.state} ({worker.reason})"
+        else:
+            state = worker.state
         workers.append((str(worker.id), state, worker.address, str(worker.pid), worker.host, running))
     return table(workers)
 
@@ -276,7 +304,10 @@ def workers_text(info: ClusterInfo) -> str:
 def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
     """Return the text of `jobrunner cluster status`."""
     jobs = ", ".join(f"{count} {state}" for state, count in info.jobs.items() if count) or "none"
-    leader = "no leader" if info.leader is None else f"master {info.leader} is the leader"
+    if info.leader is None:
+        leader = "no leader"
+    else:
+        leader = f"master {info.leader} is the leader"
     consensus = cluster_view(info).consensus
     return "\n".join(
         [
@@ -296,7 +327,8 @@ def consensus_text(view: ConsensusView) -> str:
     head = f"consensus: {view.protocol}"
     if view.preferred_leaders:
         head += f", preferred leaders {', '.join(map(str, view.preferred_leaders))}"
-    commit, election = view.commit_quorum, view.election_quorum
+    commit = view.commit_quorum
+    election = view.election_quorum
     if view.voters == 1:
         return f"{head}; a single master, so the cluster stops while it is down, and its disk has the only copy"
     return "\n".join(
@@ -353,18 +385,25 @@ def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
 
 def stage_notes(stage: StageStatus) -> list[str]:
     """Return the counts of a stage's running, failed and lost attempts."""
-    notes = [f"{stage.running} running"] if stage.running else []
+    if stage.running:
+        notes = [f"{stage.running} running"]
+    else:
+        notes = []
     return notes + [f"{stage.attempts[end]} {end}" for end in ("failed", "lost") if stage.attempts.get(end)]
 
 
 def _stage_text(stage: StageStatus, *, named: bool = True) -> str:
     notes = stage_notes(stage)
     text = f"{stage.done}/{stage.tasks}" + (f" ({', '.join(notes)})" if notes else "")
-    return f"{stage.name} {text}" if named else text
+    if named:
+        return f"{stage.name} {text}"
+    return text
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+    if number == 1:
+        return f"{number} {noun}"
+    return f"{number} {noun}s"
 
 
 # --- locks and keys --------------------------------------------------------------------------------------------------
@@ -453,28 +492,40 @@ def history_text(what: str, history: JobHistory) -> str:
 
 
 def _task(event: HistoryEvent) -> str:
-    return f"{event.stage}/{event.partition}" if event.stage else ""
+    if not event.stage:
+        return ""
+    return f"{event.stage}/{event.partition}"
 
 
 def _event_text(event: HistoryEvent) -> str:
     if not event.stage:
         return event.what
-    number = "" if event.attempt == NO_TASK else f"/{event.attempt}"
+    if event.attempt == NO_TASK:
+        number = ""
+    else:
+        number = f"/{event.attempt}"
     return f"{_task(event)}{number} {_readable(event.what)}"
 
 
 def _readable(what: str) -> str:
     """Replace underscores with spaces if `what` is an `EndCause`."""
-    return what.replace("_", " ") if what in {cause.value for cause in EndCause} else what
+    if what in {cause.value for cause in EndCause}:
+        return what.replace("_", " ")
+    return what
 
 
 def _at(event: HistoryEvent) -> str:
-    return f"on {event.worker}" if event.worker and event.stage else event.worker
+    if event.worker and event.stage:
+        return f"on {event.worker}"
+    return event.worker
 
 
 def cluster_history_text(found: ClusterEventLog) -> str:
     """Return one line per worker or master event."""
-    lines = [f"({found.dropped} earlier events were dropped)"] if found.dropped else []
+    if found.dropped:
+        lines = [f"({found.dropped} earlier events were dropped)"]
+    else:
+        lines = []
     width = max((len(event.who) for event in found.events), default=0)
     for event in found.events:
         cause = f": {event.cause}" if event.cause else ""
@@ -507,7 +558,10 @@ def _filter_lock(name: str, found: LockList) -> LockList:
 
 
 def _state_lines(info: LockInfo, now_ms: int) -> list[str]:
-    lines = [f"held by job {info.job}: its output is written there"] if info.job else []
+    if info.job:
+        lines = [f"held by job {info.job}: its output is written there"]
+    else:
+        lines = []
     for holder in info.holders:
         mode = "shared" if holder.shared else "exclusive"
         lines.append(f"{rfc3339(holder.since_ms)}  held ({mode}, token {holder.token}) by {holder.owner}, "

@@ -128,7 +128,10 @@ class Autoscaler:
         info = await group.masters.call(GetCluster(), deadline_s=group.timeout_s)
         assert isinstance(info, ClusterInfo), info
         actors = await asyncio.to_thread(actors_of, cluster)
-        draining = await asyncio.to_thread(_on_draining_nodes, actors, leaving) if leaving else {}
+        if leaving:
+            draining = await asyncio.to_thread(_on_draining_nodes, actors, leaving)
+        else:
+            draining = {}
         await _transfer_leadership(group, info, _of_role(draining, "master"))
         worker_actors = _of_role(actors, "worker")
         workers = self._workers(worker_actors, info.workers, _of_role(draining, "worker"), time.monotonic())
@@ -137,12 +140,23 @@ class Autoscaler:
             await self._apply_plan(cluster, group, plan_moves(workers, leave_s), worker_actors)
             return
         active = info.jobs.get(JobState.RUNNING, 0) + info.jobs.get(JobState.QUEUED, 0)
-        queued = sum(map(open_tasks, await _jobs(group))) if active else 0
-        limits = Limits(section.workers_min, section.workers_max, cluster.file.slots, section.idle_ms / 1000, leave_s)
+        queued = 0
+        if active:
+            queued = sum(map(open_tasks, await _jobs(group)))
+        limits = Limits(
+            least=section.workers_min,
+            most=section.workers_max,
+            slots=cluster.file.slots,
+            idle_s=section.idle_ms / 1000,
+            leave_s=leave_s,
+        )
         plan = plan_workers(workers, queued, limits)
         await self._apply_plan(cluster, group, plan, worker_actors)
         placed = sum(worker.live for worker in workers)
-        bundles = [worker_bundle(cluster)] * plan.wanted if plan.wanted > placed else []
+        if plan.wanted > placed:
+            bundles = [worker_bundle(cluster)] * plan.wanted
+        else:
+            bundles = []
         await asyncio.to_thread(self._request_nodes, bundles)
 
     def _workers(
@@ -153,12 +167,23 @@ class Autoscaler:
         for number in actors:
             info = known.get(number)
             busy = info is not None and bool(info.running)
-            since = self._idle_since.setdefault(number, now) if not busy else self._idle_since.pop(number, now)
+            if not busy:
+                since = self._idle_since.setdefault(number, now)
+            else:
+                since = self._idle_since.pop(number, now)
             draining = info is not None and info.state == "draining" and info.reason == REASON
             workers.append(
-                Worker(number, info is not None, len(info.running) if info else 0, info.needed if info else 0, draining,
-                       0.0 if busy else now - since, number in node_deadlines, node_deadlines.get(number, math.inf))
-            )  # fmt: skip
+                Worker(
+                    number=number,
+                    live=info is not None,
+                    running=len(info.running) if info else 0,
+                    needed=info.needed if info else 0,
+                    draining=draining,
+                    idle_s=0.0 if busy else now - since,
+                    node_draining=number in node_deadlines,
+                    left_s=node_deadlines.get(number, math.inf),
+                )
+            )
         self._idle_since = {number: since for number, since in self._idle_since.items() if number in actors}
         return workers
 
@@ -209,7 +234,8 @@ async def _jobs(group: Group) -> list[JobStatus]:
     while True:
         page = await group.masters.call(ListJobs(after=last), deadline_s=group.timeout_s)
         assert isinstance(page, JobList), page
-        jobs, last = jobs + page.jobs, page.last
+        jobs = jobs + page.jobs
+        last = page.last
         if not page.more:
             return jobs
 
@@ -223,7 +249,10 @@ def _on_draining_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dic
     """Return the actors on draining nodes by name, with the seconds until each node is removed."""
     ray = import_ray()
     calls = {name: actor.status.remote() for name, actor in actors.items() if not name.endswith(AUTOSCALER)}
-    ready, _ = ray.wait(list(calls.values()), num_returns=len(calls), timeout=_CALL_TIMEOUT_S) if calls else ([], [])
+    if calls:
+        ready, _ = ray.wait(list(calls.values()), num_returns=len(calls), timeout=_CALL_TIMEOUT_S)
+    else:
+        ready, _ = ([], [])
     seconds: dict[str, float] = {}
     for name, call in calls.items():
         if call in ready:
@@ -254,6 +283,13 @@ def _end(actor: Any, *, restart: bool = False) -> None:
 def autoscaler_actor(cluster: ClusterDir) -> Any:
     """Return the cluster's autoscaler actor, creating it if necessary."""
     root = cluster.settings().ray.directory
-    spec = DaemonSpec(cluster.cluster_id, "scaler", 0, root, master_names(cluster), ray_ref(cluster).namespace)
+    spec = DaemonSpec(
+        cluster_id=cluster.cluster_id,
+        role="scaler",
+        number=0,
+        root=root,
+        siblings=master_names(cluster),
+        namespace=ray_ref(cluster).namespace,
+    )
     options = common_options(cluster, spec.name_of()) | {"num_cpus": 0}
     return keep_actor(cluster, import_ray().remote(Autoscaler).options(**options).remote(msgspec.msgpack.encode(spec)))

@@ -85,4 +85,6 @@ def better_leader(leader: int | None, followers: Collection[int], draining: Coll
     Masters on draining nodes remain voters, and are replaced only once they are lost.
     """
     remaining = sorted(set(followers) - set(draining))
-    return remaining[0] if leader in draining and remaining else None
+    if leader in draining and remaining:
+        return remaining[0]
+    return None

@@ -266,16 +266,26 @@ class DaemonActor:
     def files(self) -> dict[str, bytes]:
         """Return the cluster's files on this node, or an empty dict unless the cluster is founded."""
         files = read_files(self._home)
-        return files if is_bootstrapped(files) else {}
+        if not is_bootstrapped(files):
+            return {}
+        return files
 
     def status(self) -> DaemonStatus:
         process = self._process
-        pid = process.pid if process is not None and process.poll() is None else 0
+        pid = 0
+        if process is not None and process.poll() is None:
+            pid = process.pid
         entry = self._entry()
         return DaemonStatus(
-            self._node, self._host, os.getpid(), pid, self._starts, self._status,
-            entry.member if entry else "", entry.address if entry else "",
-        )  # fmt: skip
+            node=self._node,
+            host=self._host,
+            actor_pid=os.getpid(),
+            pid=pid,
+            starts=self._starts,
+            status=self._status,
+            member=entry.member if entry else "",
+            address=entry.address if entry else "",
+        )
 
     def stop(self) -> None:
         """Stop the daemon with SIGTERM, then SIGKILL after a grace period, and do not restart it."""
@@ -350,7 +360,10 @@ class DaemonActor:
                 logger.critical("%s %d exited with status %d: see %s", self._spec.role, self._spec.number, self._status,
                                 self._log_path())  # fmt: skip
                 return
-            pause_s = _BACKOFF_S if time.monotonic() - began > _BACKOFF_S_MAX else min(2 * pause_s, _BACKOFF_S_MAX)
+            if time.monotonic() - began > _BACKOFF_S_MAX:
+                pause_s = _BACKOFF_S
+            else:
+                pause_s = min(2 * pause_s, _BACKOFF_S_MAX)
             self._stopping.wait(pause_s)
 
     def _find_masters(self, process: "subprocess.Popen[bytes]", known: list[str]) -> None:

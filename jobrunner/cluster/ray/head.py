@@ -209,7 +209,9 @@ def end_head(pid: int, started: int) -> bool:
 
 
 def first_line(error: BaseException) -> str:
-    return str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+    if str(error).strip():
+        return str(error).strip().splitlines()[0]
+    return type(error).__name__
 
 
 # Ray has no public equivalent of these. Keep every use of `ray._private` in this section.
@@ -253,6 +255,9 @@ def draining_nodes() -> dict[str, float]:
     Nodes are drained by preemption, Ray's autoscaler or `ray drain-node`.
     """
     state: Any = importlib.import_module("ray._private.state").state
-    deadlines = state.get_draining_nodes() if hasattr(state, "get_draining_nodes") else {}
+    if hasattr(state, "get_draining_nodes"):
+        deadlines = state.get_draining_nodes()
+    else:
+        deadlines = {}
     now_ms = time.time() * 1000
     return {node: (at_ms - now_ms) / 1000 if at_ms else math.inf for node, at_ms in deadlines.items()}

@@ -23,7 +23,9 @@ from jobrunner.cluster.run_directory import TEMPORARY, delete_killed_run, hold
 _MODULE = "jobrunner.cluster.ray.janitor"
 # The subshell is orphaned at once, because `ray job stop` also kills all descendants of the driver.
 _WAIT = 'exec 9<&0; (read -r line <&9 || exec "$@") &'
-_ACTORS_S, _REMOVE_S, _POLL_S = 60.0, 60.0, 0.2
+_ACTORS_S = 60.0
+_REMOVE_S = 60.0
+_POLL_S = 0.2
 _CONNECTED_S = 300  # Ray's client can block forever while its cluster shuts down.
 
 
@@ -77,7 +79,8 @@ def _clean_up_nodes(cluster: ClusterDir) -> None:
     """Wait for the daemons to exit, then delete their directories on all nodes."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    ray, settings = import_ray(), cluster.settings()
+    ray = import_ray()
+    settings = cluster.settings()
     if not connect(ray_ref(cluster).address, settings, must=False):
         return
     deadline = time.monotonic() + _ACTORS_S

@@ -71,7 +71,10 @@ def start_job_cluster(request: RayRequest) -> RayJobCluster:
     check_section(request.settings.ray)
     check_new_group(request.settings.cluster, request.settings.cluster.masters)
     with contextlib.ExitStack() as resources:
-        start = _start_in_child if is_connected_elsewhere(request.address) else _start_here
+        if is_connected_elsewhere(request.address):
+            start = _start_in_child
+        else:
+            start = _start_here
         return RayJobCluster(start(request, resources), resources.pop_all())
 
 
@@ -135,7 +138,10 @@ def _start_in_child(request: RayRequest, resources: contextlib.ExitStack) -> Clu
     os.write(child.stdin.fileno(), msgspec.json.encode(request) + b"\n")
     resources.callback(_ask_to_stop, child.stdin.fileno())
     line = child.stdout.readline()
-    started = msgspec.json.decode(line, type=_Started) if line else _Started(error="the driver for Ray has exited")
+    if line:
+        started = msgspec.json.decode(line, type=_Started)
+    else:
+        started = _Started(error="the driver for Ray has exited")
     if started.error:
         raise (SpecError if started.is_invalid else Unavailable)(started.error)
     return ClusterDir.read(Path(started.directory))

@@ -132,7 +132,8 @@ def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> S
     """Return the size of a new cluster. Values that are None are chosen to fit the free CPUs."""
     section = settings.ray
     if section.worker_labels or section.worker_resources or section.worker_memory_bytes:  # Not every node qualifies.
-        workers, slots = workers or 1, slots or 1
+        workers = workers or 1
+        slots = slots or 1
     return fit_workers(free_cpus(), settings.cluster.masters * section.master_milli_cpus, workers=workers, slots=slots)
 
 
@@ -170,11 +171,17 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
         masters = [status for name, status in statuses.items() if "-master-" in name]
         nodes = [status.node for status in masters if status is not None]
         count = cluster.settings().cluster.masters
-        survives = survives_node_loss(nodes, cluster.file.quorums(count).election) if len(nodes) == count else None
+        survives = None
+        if len(nodes) == count:
+            survives = survives_node_loss(nodes, cluster.file.quorums(count).election)
         return RayStatus(
-            ref.address, ref.namespace, True, survives,
-            [Actor(name, status) for name, status in statuses.items()], draining_nodes(),
-        )  # fmt: skip
+            address=ref.address,
+            namespace=ref.namespace,
+            reachable=True,
+            quorum_survives_node_loss=survives,
+            actors=[Actor(name, status) for name, status in statuses.items()],
+            draining=draining_nodes(),
+        )
 
 
 def survives_node_loss(nodes: list[str], quorum: int) -> bool:
@@ -184,7 +191,8 @@ def survives_node_loss(nodes: list[str], quorum: int) -> bool:
 
 def _reconnect(cluster: ClusterDir, address: str) -> None:
     """Connect to an existing cluster's Ray, restarting it if it was started for this cluster and has exited."""
-    ref, settings = ray_ref(cluster), cluster.settings()
+    ref = ray_ref(cluster)
+    settings = cluster.settings()
     if address and address != ref.address:
         ref.address, ref.head_pid, ref.head_started = address, 0, 0  # The same nodes have a new head.
     if ref.head_pid and not connect(ref.address, settings, must=False):
@@ -192,7 +200,10 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
             settings, workers=max(settings.cluster.workers, settings.ray.workers_max), slots=cluster.file.slots
         )
         ref.address, ref.head_pid = find_or_start(cluster.path, "", settings, cpus)
-        ref.head_started = process_started(ref.head_pid) if ref.head_pid else 0
+        if ref.head_pid:
+            ref.head_started = process_started(ref.head_pid)
+        else:
+            ref.head_started = 0
     else:
         connect(ref.address, settings)
     cluster.write()
@@ -221,8 +232,12 @@ def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: 
 def host_of(settings: Settings) -> str:
     """Return the host that daemons bind: 127.0.0.1, or "" for their node's address in Ray."""
     if settings.ray.bind != "auto":
-        return "127.0.0.1" if settings.ray.bind == "loopback" else ""
-    return "127.0.0.1" if len({node["NodeManagerAddress"] for node in alive_nodes()}) == 1 else ""
+        if settings.ray.bind == "loopback":
+            return "127.0.0.1"
+        return ""
+    if len({node["NodeManagerAddress"] for node in alive_nodes()}) == 1:
+        return "127.0.0.1"
+    return ""
 
 
 # --- daemons ---------------------------------------------------------------------------------------------------------
@@ -288,7 +303,10 @@ def _not_started(calls: list[Any], cluster: ClusterDir) -> list[int]:
     Raises Unavailable if an actor fails.
     """
     ray = import_ray()
-    ready = ray.wait(calls, num_returns=len(calls), timeout=_start_s(cluster))[0] if calls else []
+    if calls:
+        ready = ray.wait(calls, num_returns=len(calls), timeout=_start_s(cluster))[0]
+    else:
+        ready = []
     results_of(ready)
     return [number for number, call in enumerate(calls) if call not in ready]
 
@@ -320,7 +338,9 @@ def _update_masters(cluster: ClusterDir, statuses: dict[str, DaemonStatus | None
         own = [s for name, s in statuses.items() if s is not None and name.endswith(f"-master-{daemon.id}")]
         for status in own:
             if status.member and (daemon.member, daemon.address) != (status.member, status.address):
-                daemon.member, daemon.address, changed = status.member, status.address, True
+                daemon.member = status.member
+                daemon.address = status.address
+                changed = True
     if changed:
         cluster.write()
 

@@ -92,7 +92,9 @@ def _worker_cpus(cluster: ClusterDir) -> float:
 
 
 def _lifetime(cluster: ClusterDir) -> str | None:
-    return "detached" if ray_ref(cluster).is_detached else None
+    if ray_ref(cluster).is_detached:
+        return "detached"
+    return None
 
 
 def keep_actor(cluster: ClusterDir, actor: Any) -> Any:
@@ -151,7 +153,12 @@ def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: Any) -> An
     ray = import_ray()
     names = master_names(cluster)
     spec = DaemonSpec(
-        cluster.cluster_id, role, number, cluster.settings().ray.directory, names, ray_ref(cluster).namespace
+        cluster_id=cluster.cluster_id,
+        role=role,
+        number=number,
+        root=cluster.settings().ray.directory,
+        siblings=names,
+        namespace=ray_ref(cluster).namespace,
     )
     options = common_options(cluster, spec.name_of()) | _options(cluster, role) | more
     try:
@@ -205,7 +212,8 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
     """
     from ray.util import get_placement_group
 
-    ref, count = ray_ref(cluster), cluster.settings().cluster.masters
+    ref = ray_ref(cluster)
+    count = cluster.settings().cluster.masters
     warnings = []
     founded = all(daemon.founded for daemon in cluster.file.masters) and bool(cluster.file.masters)
     try:
@@ -289,7 +297,8 @@ def _nodes_for_masters(cluster: ClusterDir) -> int:
 def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]]) -> Any:
     from ray.util import placement_group
 
-    section, bundle = cluster.settings().ray, _master_bundle(cluster)
+    section = cluster.settings().ray
+    bundle = _master_bundle(cluster)
     more = {"lifetime": _lifetime(cluster), **({"bundle_label_selector": selectors} if selectors else {})}
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     deadline = time.monotonic() + timeout_s
@@ -301,7 +310,9 @@ def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]])
             if group.wait(min(left_s, _CHECK_S)):
                 return group
         _drop_group(cluster, group)  # Timed out, or too few nodes remain for a strict spread.
-    memory = f" and {section.master_memory_bytes} bytes" if section.master_memory_bytes else ""
+    memory = ""
+    if section.master_memory_bytes:
+        memory = f" and {section.master_memory_bytes} bytes"
     size = f"{section.master_milli_cpus / 1000:g} CPUs{memory} each"
     raise Unavailable(f"Ray has no capacity for {count} masters of {size} after {timeout_s:g} s")
 

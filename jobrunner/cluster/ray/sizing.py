@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-WORKERS_MAX, SLOTS_MAX = 64, 1024
+WORKERS_MAX = 64
+SLOTS_MAX = 1024
 _SHARED_MILLI_CPUS_MAX = 500  # If the masters are configured to reserve more than this, they keep the rest.
 
 

@@ -105,7 +105,15 @@ class OutputWriter:
 
     def describe(self, output: str) -> OutputFile:
         checksum = f"crc32:{self._crc:08x}"
-        return OutputFile(output, self.name, self.records, self.bytes, checksum, self.types, self.schema)
+        return OutputFile(
+            output=output,
+            file=self.name,
+            records=self.records,
+            bytes=self.bytes,
+            checksum=checksum,
+            types=self.types,
+            schema=self.schema,
+        )
 
 
 class AttemptWriters(ABC):

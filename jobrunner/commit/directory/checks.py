@@ -73,14 +73,18 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
     if current.job is not None:
         exists = f"{output} exists (the output of {current.job})"
         raise SpecError(f"output: {exists}; name another, or use --if-exists replace")
-    hint = "; --if-exists replace replaces only jobrunner outputs" if if_exists != "error" else ""
+    hint = ""
+    if if_exists != "error":
+        hint = "; --if-exists replace replaces only jobrunner outputs"
     raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
 
 
 def refuse_foreign_files(names: Sequence[str], output: str) -> None:
     """Raise SpecError if an output contains files that its manifest does not list."""
     if names:
-        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+        more = ""
+        if len(names) > 1:
+            more = f" and {len(names) - 1} more"
         raise SpecError(
             f"output: {output} holds {names[0]}{more}, which no job wrote there and --if-exists replace would delete; "
             "move it away, or choose another output"

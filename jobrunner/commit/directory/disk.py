@@ -74,7 +74,8 @@ class FileSink:
         if is_due and (self._last_sync is None or self._last_sync.done()):
             self._wait_for_thread()
             self._thread = self._thread or ThreadPoolExecutor(1, "sync")
-            self._last_sync, self._sync_begun = self._thread.submit(os.fsync, self._descriptor), self._written
+            self._last_sync = self._thread.submit(os.fsync, self._descriptor)
+            self._sync_begun = self._written
 
     def sync(self) -> None:
         with name_in_errors(self.path):

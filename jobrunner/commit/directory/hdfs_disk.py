@@ -103,7 +103,9 @@ class RenameDisk:
 
     def stat(self, path: str) -> os.stat_result | None:
         entry = self._tree.info(path)
-        return None if entry is None else _stat_result(entry)
+        if entry is None:
+            return None
+        return _stat_result(entry)
 
     def sync_directory(self, path: str) -> None:
         if self._tree.info(path) is None:

@@ -76,7 +76,8 @@ class StagingPaths(msgspec.Struct, frozen=True):
 
     def sentinels(self) -> Iterator[str]:
         """Yield the possible sentinel paths, nearest to the output first."""
-        name, below = f"{posixpath.basename(self.staging)}-check", self.output
+        name = f"{posixpath.basename(self.staging)}-check"
+        below = self.output
         while (directory := posixpath.dirname(below)) != below:
             yield posixpath.join(directory, name)
             below = directory
@@ -153,7 +154,10 @@ def part_name(partition: int, extension: str) -> str:
 def is_part_name(name: str) -> bool:
     """Return True for a visible file name, below any partition directories, and those below at most one output's."""
     *directories, file = components = name.split("/")
-    visible = components[1:] if directories[:1] == [BAD_RECORDS] else components
+    if directories[:1] == [BAD_RECORDS]:
+        visible = components[1:]
+    else:
+        visible = components
     plain = [file, *(directory for directory in directories[:1] if "=" not in directory)]
     is_plain = "\0" not in name and _SEPARATOR not in "".join(plain) and all("=" in one for one in directories[1:])
     return is_plain and all(component and component[0] not in "._" for component in visible)

@@ -97,7 +97,8 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
 
 def find_foreign_files(path: str, disk: Disk) -> list[str]:
     """Return the files in a job output that its manifest does not list. Replacing the output would delete them."""
-    listed, present = listed_names(disk.read(os.path.join(path, SUCCESS))), set(disk.list(path))
+    listed = listed_names(disk.read(os.path.join(path, SUCCESS)))
+    present = set(disk.list(path))
     for directory in sorted(listed_directories(listed)):  # Parents come first.
         if directory in present:
             present |= {f"{directory}/{name}" for name in disk.list(os.path.join(path, directory))}

@@ -94,8 +94,12 @@ def find_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
         return None
     if len(names) > 1:  # Some stores move a second setup's directory into this one; its instance is a level deeper.
         names = [name for name in names if disk.stat(os.path.join(paths.commit, name, "old")) is not None]
-    path = os.path.join(paths.commit, names[0]) if len(names) == 1 else ""
-    return Instance(path) if path and is_directory(disk.stat(path)) else None
+    path = ""
+    if len(names) == 1:
+        path = os.path.join(paths.commit, names[0])
+    if path and is_directory(disk.stat(path)):
+        return Instance(path)
+    return None
 
 
 def clean_up(paths: StagingPaths, disk: Disk) -> bool:
@@ -197,7 +201,8 @@ def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:
 
 
 def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
-    parent, staging = disk.stat(paths.parent), disk.stat(paths.staging)
+    parent = disk.stat(paths.parent)
+    staging = disk.stat(paths.staging)
     if parent is not None and staging is not None and parent.st_dev != staging.st_dev:
         raise CommitRefused(f"{paths.staging} is on a different file system than {paths.parent}", url=paths.output)
     mkdir_unless_there(disk, paths.attempts)

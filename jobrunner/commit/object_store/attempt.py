@@ -49,7 +49,8 @@ class StoreAttempt(AttemptWriters):
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._store.put(f"{self._paths.attempt(**self._identity)}/{name}.begun", _encode(sink.staged))
         writer = OutputWriter(sink, file_name)
-        self._writers[file_name], self._sinks[file_name] = (output, writer), sink
+        self._writers[file_name] = (output, writer)
+        self._sinks[file_name] = sink
         failpoint("commit.attempt.mkdir")
         return writer
 
@@ -96,7 +97,10 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
 def is_own(paths: StorePaths, store: ObjectStore, staged: Staged) -> bool:
     """Return whether a handle that was read from the store, which others may write to, stays inside the output."""
     is_upload = staged.source != staged.target and (store.kind == "multipart" or scheme_of(paths.url) == "s3")
-    named = [staged.target] if is_upload else [staged.target, staged.source]
+    if is_upload:
+        named = [staged.target]
+    else:
+        named = [staged.target, staged.source]
     prefix = f"{paths.output}/"
     return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named)
 

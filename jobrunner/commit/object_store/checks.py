@@ -51,7 +51,14 @@ def check_store_output(
         refuse_nested(output)
     if as_manifest:
         found = msgspec.structs.replace(found, kind="manifest")
-    return OutputTarget(output, found.kind, found.create, found.swap, found.withdraw, caveats(found))
+    return OutputTarget(
+        url=output,
+        commit=found.kind,
+        can_create=found.create,
+        can_swap=found.swap,
+        can_withdraw=found.withdraw,
+        not_promised=caveats(found),
+    )
 
 
 def probe_location(url: str, inputs: Iterable[str]) -> StoreCapabilities:

@@ -149,7 +149,9 @@ class StorePublisher:
 
     def __init__(self, paths: StorePaths, record: CommitRecord, store: ObjectStore) -> None:
         assert paths.job == record.job
-        self._paths, self._record, self._store = paths, record, store
+        self._paths = paths
+        self._record = record
+        self._store = store
         self._is_manifest = store.kind == "manifest"
         self._manifest = b""  # Set once all files are known.
 
@@ -174,7 +176,8 @@ class StorePublisher:
         Cleanup deletes STAGE.json before the attempts' files. While those exist, cleanup is still pending and a
         retraction may need REPLACED.json.
         """
-        paths, store = self._paths, self._store
+        paths = self._paths
+        store = self._store
         if read_reservation(paths, store) is not None:
             return
         if self._record.winners and not store.list_files(paths.attempts):
@@ -184,7 +187,8 @@ class StorePublisher:
 
     def _publish_once(self) -> bool:
         """Try to publish. Return False if another process interfered and the caller should retry."""
-        paths, store = self._paths, self._store
+        paths = self._paths
+        store = self._store
         if read_reservation(paths, store):  # Without a reservation nothing is released, and _SUCCESS alone decides.
             lock_output(paths, store)
         # Read the output before STAGE.json: if that still exists, the state read cannot come from a later job.
@@ -219,11 +223,14 @@ class StorePublisher:
         failpoint("commit.move.all")
         if not self._is_manifest:
             self._delete_replaced()
-        return self._refuse_unless_published() if is_reservation_gone else self._write_success(staged, current)
+        if is_reservation_gone:
+            return self._refuse_unless_published()
+        return self._write_success(staged, current)
 
     def _read_listings(self) -> bool:
         """Complete the record and encode the manifest. Return False if the job was cleaned up meanwhile."""
-        paths, store = self._paths, self._store
+        paths = self._paths
+        store = self._store
         try:
             self._record = record = with_all_files(self._record, lambda one: read_store_listing(paths, store, one))
         except FileNotFoundError as error:
@@ -262,7 +269,9 @@ class StorePublisher:
     def _stage_success(self, reserved: str) -> Staged | None:
         """Write the manifest to the reserved upload or object. Return None if there is no reservation."""
         try:
-            return self._store.fill(self._paths.success, reserved, self._manifest) if reserved else None
+            if not reserved:
+                return None
+            return self._store.fill(self._paths.success, reserved, self._manifest)
         except FileNotFoundError:
             return None
 
@@ -341,7 +350,9 @@ class StorePublisher:
         except FileNotFoundError:
             pass
         head = self._store.head(target)
-        return head if self._is_ours(head, winner) else None
+        if not self._is_ours(head, winner):
+            return None
+        return head
 
     def _is_ours(self, head: Head | None, winner: Winner) -> bool:
         if head is None:
@@ -356,14 +367,17 @@ class StorePublisher:
 
     def _delete_replaced(self) -> None:
         """Delete the old output's files that were not overwritten."""
-        paths, store = self._paths, self._store
+        paths = self._paths
+        store = self._store
         try:
             old = decode_manifest(store.read(paths.replaced)[0], where=paths.replaced)
         except FileNotFoundError:
             return
         ours = {file.file for winner in self._record.winners for file in winner.files}
         for part in old.files:
-            head = store.head(paths.part(part.name)) if part.name not in ours and not part.path else None
+            head = None
+            if part.name not in ours and not part.path:
+                head = store.head(paths.part(part.name))
             if head is not None and head.metadata.get(JOB) == old.job:
                 store.delete_version(paths.part(part.name), head.version)
 
@@ -451,7 +465,9 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
 def _delete_released(paths: StorePaths, store: ObjectStore) -> None:
     """Delete the files that this job has released."""
     for path in store.list_files(paths.output):
-        head = store.head(path) if not path.startswith(f"{paths.root}/") else None
+        head = None
+        if not path.startswith(f"{paths.root}/"):
+            head = store.head(path)
         if head is not None and head.metadata.get(JOB) == paths.job:
             store.delete_version(path, head.version)
 

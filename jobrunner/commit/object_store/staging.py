@@ -45,7 +45,9 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
     failpoint("commit.setup.before")
     if store.head(paths.marker) is None:
         metadata: dict[str, str] = {JOB: paths.job}
-        reserved = store.reserve(paths.success, paths.staged_success, metadata) if can_withdraw else ""
+        reserved = ""
+        if can_withdraw:
+            reserved = store.reserve(paths.success, paths.staged_success, metadata)
         data = msgspec.json.encode(Marker(paths.job, paths.url, reserved))
         if not store.create(paths.marker, data) and read_reservation(paths, store) != reserved and reserved:
             store.withdraw(Staged(paths.success, reserved))  # A concurrent setup won the race.
@@ -110,7 +112,10 @@ def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
     failpoint("commit.cleanup.trash")
     current = inspect_store_output(paths, store)
     is_committed = current.job == paths.job
-    kept = {paths.part(part.path) for part in current.parts if part.path} if is_committed else set()
+    if is_committed:
+        kept = {paths.part(part.path) for part in current.parts if part.path}
+    else:
+        kept = set()
     if is_committed:
         _delete_replaced(paths, store)
     for _ in range(_ROUNDS_MAX):

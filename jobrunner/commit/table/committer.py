@@ -56,17 +56,26 @@ class TableCommitter(OutputCommitter):
         with table_errors("write to", address):
             table = open_table(address)
             snapshot = table.load()
-            location = snapshot.location if snapshot else table.new_location()
+            if snapshot:
+                location = snapshot.location
+            else:
+                location = table.new_location()
             _check_job_is_new(TableJob(open_directory(location), address, request.job, OutputSection()), snapshot)
             mode = "error" if request.is_trial else format.mode  # Also if the table appears while the trial runs.
             if snapshot and mode == "error" and not snapshot.is_placeholder():
                 if request.is_trial:
                     raise SpecError(f"limit: {address} exists, and a trial must not change it; choose another output")
                 raise SpecError(f"output: {address} exists; set mode to append, overwrite or overwrite_partitions")
-            layout = snapshot.layout(format.mode) if snapshot else None
+            layout = None
+            if snapshot:
+                layout = snapshot.layout(format.mode)
             overwrites_input = format.mode in OVERWRITING and location in _input_locations(request)
-        read_version = snapshot.version if snapshot and overwrites_input else None
-        target = Target(address, mode, format.partition_fields(), layout, read_version)
+        read_version = None
+        if snapshot and overwrites_input:
+            read_version = snapshot.version
+        target = Target(
+            address=address, mode=mode, partition=format.partition_fields(), layout=layout, read_version=read_version
+        )
         target = plan_layout(target, format.row_schema())
         check_creatable(address, target.layout)
         with table_errors("write to", address):
@@ -169,7 +178,9 @@ class TableCommitter(OutputCommitter):
         with self._unrefusable():
             self.prove_access()
             outcome = self._job.settle(accepts_rejection=True)
-            return "published" if outcome == "committed" else "withdrawn"
+            if outcome == "committed":
+                return "published"
+            return "withdrawn"
 
     def clean_up(self) -> bool:
         with self._unrefusable():
@@ -189,7 +200,8 @@ class TableAttempt(AttemptWriters):
 
     def __init__(self, job: TableJob, token: int) -> None:
         super().__init__()
-        self._job, self._token = job, token
+        self._job = job
+        self._token = token
         self._paths: list[str] = []
 
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
@@ -245,7 +257,10 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
             check_placement(location, request.inputs)
         elif not os.access(location, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {location}")
-        names = sorted(os.listdir(location)) if is_new and os.path.lexists(location) else []
+        if is_new and os.path.lexists(location):
+            names = sorted(os.listdir(location))
+        else:
+            names = []
     else:
         from jobrunner.commit.object_store.checks import probe_location
 
@@ -254,7 +269,10 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:
             refuse_nested(location)
-        names = [path.partition("/")[0] for path in open_directory(location).files("")] if is_new else []
+        if is_new:
+            names = [path.partition("/")[0] for path in open_directory(location).files("")]
+        else:
+            names = []
     foreign = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
     if foreign and address.kind == "delta":  # A vacuum would delete them.
         raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign[0]})")

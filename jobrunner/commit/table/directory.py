@@ -53,14 +53,17 @@ class TableDirectory(Protocol):
 
 
 def open_directory(url: str) -> TableDirectory:
-    return _LocalDirectory(url) if is_local(url) else _StoreDirectory(url)
+    if is_local(url):
+        return _LocalDirectory(url)
+    return _StoreDirectory(url)
 
 
 class _LocalDirectory:
     """Others may write to a table, so no symbolic link in it is followed to create, list or delete files."""
 
     def __init__(self, url: str) -> None:
-        self.url, self._disk = url, PosixDisk()
+        self.url = url
+        self._disk = PosixDisk()
 
     def exists(self, path: str) -> bool:
         parent, name = os.path.split(f"{self.url}/{path}")

@@ -53,7 +53,9 @@ def find_table(url: str) -> Address | None:
         with contextlib.suppress(SpecError):
             address = Iceberg().address(url)
             with table_errors("read", address):
-                return address if open_table(address).load() else None
+                if not open_table(address).load():
+                    return None
+                return address
         return None
     url = canonical_url(url)
     if _is_directory(f"{url}/_delta_log"):
@@ -63,12 +65,16 @@ def find_table(url: str) -> Address | None:
     directory = open_directory(url)
     sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
     found = stored_address(url) or next(filter(None, (_submitted_address(directory, one) for one in sentinels)), None)
-    return found if found is not None and found.kind == "iceberg" else Address("delta", url)
+    if found is not None and found.kind == "iceberg":
+        return found
+    return Address("delta", url)
 
 
 def _submitted_address(directory: TableDirectory, sentinel: str) -> Address | None:
     address = read_json(directory, sentinel, Address)
-    return None if address is None else trusted_address(address, f"{directory.url}/{sentinel}")
+    if address is None:
+        return None
+    return trusted_address(address, f"{directory.url}/{sentinel}")
 
 
 def _is_directory(url: str) -> bool:
@@ -89,11 +95,15 @@ def location_of(url: str, format: object = None) -> str:
     address = (table_format or Iceberg()).address(url)
     with table_errors("read", address):
         snapshot = (table := open_table(address)).load()
-        return snapshot.location if snapshot else table.new_location()
+        if snapshot:
+            return snapshot.location
+        return table.new_location()
 
 
 def _table_format(format: object) -> LakehouseFormat | None:
-    return None if format is None else cast(LakehouseFormat, input_format(format))
+    if format is None:
+        return None
+    return cast(LakehouseFormat, input_format(format))
 
 
 class TableLocation:
@@ -142,7 +152,8 @@ class TableLocation:
         return [self._recover(self._job(leftover.job)) for leftover in self.leftovers()]
 
     def _recover(self, job: TableJob) -> Recovered:
-        url, stored = self._directory.url, job.record()
+        url = self._directory.url
+        stored = job.record()
         if not self._directory.exists(job.manifest_path):
             if stored is None:
                 detail = f"{shown_url(url)}/{job.staging} has no COMMIT.json"
@@ -221,7 +232,9 @@ def open_table_output(url: str, given: object = None) -> TableOutput | None:
         scan = snapshot.scan().select(format.columns if format else ())
         manifests = _manifests(open_directory(snapshot.location), scan)
     return TableOutput(
-        snapshot.location, manifests[-1] if manifests else Manifest(JobId(""), [], {}, [], "table"), scan=scan
+        snapshot.location,
+        manifests[-1] if manifests else Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table"),
+        scan=scan,
     )
 
 
@@ -239,7 +252,8 @@ def verify_table(url: str) -> VerifyReport:
     except SpecError as error:
         return VerifyReport(url, problems=[error.message])
     assert output is not None
-    scan, problems = output.scan, list[str]()
+    scan = output.scan
+    problems = list[str]()
     manifests = _manifests(open_directory(output.url), scan)
     parts = {part.path: part for manifest in manifests for part in manifest.parts}
     for file in scan.files:
@@ -253,5 +267,8 @@ def verify_table(url: str) -> VerifyReport:
                 problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
         except FileNotFoundError:
             problems.append(f"{shown_url(file.url)} is missing")
-    records, size = sum(file.records for file in scan.files), sum(file.bytes for file in scan.files)
-    return VerifyReport(output.url, output.job or None, len(scan.files), records, size, problems)
+    records = sum(file.records for file in scan.files)
+    size = sum(file.bytes for file in scan.files)
+    return VerifyReport(
+        path=output.url, job=output.job or None, parts=len(scan.files), records=records, bytes=size, problems=problems
+    )

@@ -65,10 +65,12 @@ from jobrunner.system.files import write_atomically
 
 T = TypeVar("T")
 
-STAGING, COMMITS = f"{ROOT}/table/staging", f"{ROOT}/table/commits"
+STAGING = f"{ROOT}/table/staging"
+COMMITS = f"{ROOT}/table/commits"
 
 _CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
-_BACKOFF_S, _BACKOFF_MAX_S = 0.02, 2.0
+_BACKOFF_S = 0.02
+_BACKOFF_MAX_S = 2.0
 _REQUESTS_MAX = 16
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
@@ -98,7 +100,9 @@ class TableManifest(msgspec.Struct, frozen=True):
 def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
     """Return one of our files, or None if it does not exist. Raises CorruptData."""
     try:
-        return msgspec.json.decode(directory.read(path), type=kind) if directory.exists(path) else None
+        if not directory.exists(path):
+            return None
+        return msgspec.json.decode(directory.read(path), type=kind)
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
@@ -110,12 +114,21 @@ class TableJob:
     """One job's files at a table. Any process may repeat any method at any time."""
 
     def __init__(self, directory: TableDirectory, address: Address, job: JobId, settings: OutputSection) -> None:
-        self.directory, self.address, self.job, self._settings = directory, address, job, settings
-        self.staging, self.manifest_path = f"{STAGING}/{job}", f"{COMMITS}/{job}.json"
-        self.sentinel, self.gate = f"{self.staging}/SUBMITTED", f"{self.staging}/GATE"
-        self.record_path, self._runs = f"{self.staging}/COMMIT.json", f"{self.staging}/runs"
+        self.directory = directory
+        self.address = address
+        self.job = job
+        self._settings = settings
+        self.staging = f"{STAGING}/{job}"
+        self.manifest_path = f"{COMMITS}/{job}.json"
+        self.sentinel = f"{self.staging}/SUBMITTED"
+        self.gate = f"{self.staging}/GATE"
+        self.record_path = f"{self.staging}/COMMIT.json"
+        self._runs = f"{self.staging}/runs"
         self._transactions = f"{self.staging}/transactions"
-        self.data = f"data/{job}" if address.kind == "iceberg" else job
+        if address.kind == "iceberg":
+            self.data = f"data/{job}"
+        else:
+            self.data = job
         # A host that has its own file at the path of a SQLite catalog would commit to that one.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
 
@@ -143,7 +156,10 @@ class TableJob:
         if has_sentinel and (not self._catalog_sentinel or os.path.exists(self._catalog_sentinel)):
             return
         if not self.directory.exists(self.manifest_path):
-            what = f"the SQLite catalog {self.address.catalog_file}" if has_sentinel else shown_url(self.directory.url)
+            if has_sentinel:
+                what = f"the SQLite catalog {self.address.catalog_file}"
+            else:
+                what = shown_url(self.directory.url)
             raise StageGone(f"{what} is not the one that the submitter saw", url=self.directory.url)
 
     def check_gate(self) -> None:
@@ -278,7 +294,8 @@ class TableJob:
                 if isinstance(error, JobrunnerError):  # A refusal stands unless another process has decided the job.
                     break
                 if error is not None and version != tried and conflicts < _CONFLICTS_MAX:
-                    failures, conflicts = failures - 1, conflicts + 1
+                    failures = failures - 1
+                    conflicts = conflicts + 1
                 tried = version
                 transactions.append(uuid.uuid4())
                 commit(snapshot, Mark(self.job, outcome, transactions[-1]))
@@ -286,7 +303,8 @@ class TableJob:
             except StorageFailed:
                 raise
             except Exception as raised:  # A lost race raises many kinds of errors, even ValueError.
-                error, failures = raised, failures + 1
+                error = raised
+                failures = failures + 1
             if failures > self._settings.publish_attempts_max:
                 break
             if not isinstance(error, JobrunnerError):
@@ -294,7 +312,10 @@ class TableJob:
                 time.sleep(self._settings.retry_ms / 1000 if failures > 1 else backoff_s)
         if isinstance(error, CommitRefused | CorruptData):
             raise error
-        reason = error.message if isinstance(error, SpecError) else f"{self.address}: {describe_error(error)}"
+        if isinstance(error, SpecError):
+            reason = error.message
+        else:
+            reason = f"{self.address}: {describe_error(error)}"
         raise CommitRefused(f"cannot commit: {reason}", url=self.directory.url) from error
 
     # --- aborting and cleaning up ---
@@ -311,7 +332,9 @@ class TableJob:
         if self.directory.exists(self.manifest_path):
             return "committed"
         if stored is None or not self.directory.exists(self.sentinel):  # No transaction can be under way.
-            return "committed" if self.directory.exists(self.manifest_path) else "aborted"
+            if self.directory.exists(self.manifest_path):
+                return "committed"
+            return "aborted"
 
         def fence(snapshot: Snapshot | None, mark: Mark) -> None:
             self.prove_access()
@@ -394,7 +417,10 @@ class TableJob:
     def unlisted_files(self) -> list[str]:
         """Return the job's data files that its manifest, if it has one, does not list."""
         stored = read_json(self.directory, self.manifest_path, TableManifest)
-        kept = {part.path for part in stored.manifest.parts} if stored else set()
+        if stored:
+            kept = {part.path for part in stored.manifest.parts}
+        else:
+            kept = set()
         return [path for path in self.directory.files(self.data) if path not in kept]
 
     def _has_lost_manifest(self) -> bool:
@@ -404,7 +430,9 @@ class TableJob:
     def _mark(self) -> Outcome | None:
         with table_errors("read", self.address):
             snapshot = open_table(self.address).load()
-            return snapshot.outcome(self.job) if snapshot else None
+            if not snapshot:
+                return None
+            return snapshot.outcome(self.job)
 
     def _delete(self, paths: list[str]) -> None:
         with ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX) as pool:

@@ -47,8 +47,13 @@ def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: 
     """
     if any(not one.new and one.heard != directory for one in peer_statuses):
         return Admission.JOIN
-    needed = others if wait_for_all else min(others, majority(others + 1))
-    return Admission.BOOTSTRAP if len(peer_statuses) >= needed else Admission.WAIT
+    if wait_for_all:
+        needed = others
+    else:
+        needed = min(others, majority(others + 1))
+    if len(peer_statuses) >= needed:
+        return Admission.BOOTSTRAP
+    return Admission.WAIT
 
 
 def check_not_outdated(

@@ -128,7 +128,8 @@ class Engine(MemberState, ABC):
         long pause there may be a new leader, so a quorum must respond within a few heartbeats, regardless of earlier
         responses.
         """
-        role, settings = self.role, self.settings
+        role = self.role
+        settings = self.settings
         if not isinstance(role, Leader):
             role.deadline_ms = max(role.deadline_ms, self.now_ms + settings.heartbeat_ms)
             return
@@ -212,7 +213,9 @@ class Engine(MemberState, ABC):
     def transferring(self) -> MemberId | None:
         """The target of the leadership transfer in progress, if any."""
         role = self.role
-        return role.transfer.target if isinstance(role, Leader) and role.transfer is not None else None
+        if isinstance(role, Leader) and role.transfer is not None:
+            return role.transfer.target
+        return None
 
     def change_members(self, change: Change, *, expected: int | None = None) -> ProposalId:
         """Append the configuration that results from `change`. It takes effect immediately and is final once committed.
@@ -361,7 +364,9 @@ class Engine(MemberState, ABC):
         of one segment. A member that lags further receives the snapshot, which is faster, and a restart has less to
         read. The leader retains more for a member that is catching up.
         """
-        before = self.snapshot.index if self.snapshot is not None else 0
+        before = 0
+        if self.snapshot is not None:
+            before = self.snapshot.index
         if self.received_snapshot is None and (self.snapshot is None or snapshot.index > before):
             self.snapshot = snapshot
             bytes_max = max(snapshot.size, self.settings.segment_bytes_max)
@@ -381,7 +386,8 @@ class Engine(MemberState, ABC):
 
 
 def members_of(engine: Engine) -> Members:
-    membership, role = engine.membership, engine.role
+    membership = engine.membership
+    role = engine.role
     leaving = role.leaving.items() if isinstance(role, Leader) else ()
     return Members(
         index=membership.index,
@@ -408,7 +414,9 @@ def status_of(engine: Engine) -> ConsensusStatus:
 
 
 def _behind(engine: Engine) -> int:
-    leader_commit = engine.role.leader_commit if isinstance(engine.role, Follower) else 0
+    leader_commit = 0
+    if isinstance(engine.role, Follower):
+        leader_commit = engine.role.leader_commit
     return max(engine.commit_index, leader_commit) - engine.applied_index
 
 
@@ -417,11 +425,15 @@ def _role_of(engine: Engine) -> RoleName:
         return RoleName.LEADER
     if engine.member not in engine.voters:
         return RoleName.LEARNER
-    return RoleName.FOLLOWER if isinstance(engine.role, Follower) else RoleName.CANDIDATE
+    if isinstance(engine.role, Follower):
+        return RoleName.FOLLOWER
+    return RoleName.CANDIDATE
 
 
 def _followers_of(engine: Engine) -> tuple[FollowerStatus, ...]:
-    role, now_ms, within_ms = engine.role, engine.now_ms, engine.settings.election_ms
+    role = engine.role
+    now_ms = engine.now_ms
+    within_ms = engine.settings.election_ms
     if not isinstance(role, Leader):
         return ()
     return tuple(

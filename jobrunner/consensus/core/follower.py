@@ -30,7 +30,8 @@ def accept_leader(me: MemberState, sender: MemberId, commit: int = 0) -> None:
         )
     me.on_leader_known()
     if isinstance(role, Follower) and role.leader == sender:
-        role.heard_ms, role.disconnected = me.now_ms, False
+        role.heard_ms = me.now_ms
+        role.disconnected = False
         role.deadline_ms = me.election_deadline()
     else:
         me.become_follower(sender)
@@ -47,7 +48,12 @@ def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
         return
     if not me.log.matches(message.prev_index, message.prev_term):
         hint_index, hint_term = me.log.conflict_hint(message.prev_index, message.prev_term)
-        me.send_after_save(sender, AppendReply(me.term, message.prev_index, True, hint_index, hint_term))
+        me.send_after_save(
+            sender,
+            AppendReply(
+                term=me.term, index=message.prev_index, rejected=True, hint_index=hint_index, hint_term=hint_term
+            ),
+        )
         return
     add_entries(me, message)
     me.send_after_save(sender, AppendReply(me.term, message.prev_index + len(message.entries)))

@@ -192,7 +192,8 @@ def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
 
 def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: Configuration) -> None:
     """Raise QuorumAtRisk if too few of the new voters are responsive. See `voters_needed_for_change`."""
-    voters, commit_quorum = [voter.id for voter in after.voters], me.settings.commit_quorum
+    voters = [voter.id for voter in after.voters]
+    commit_quorum = me.settings.commit_quorum
     since_ms = me.now_ms - me.settings.election_ms
     heard = {me.member, *(one for one, progress in role.progress.items() if progress.heard_ms >= since_ms)}
     responsive = len(heard.intersection(voters))
@@ -261,7 +262,8 @@ def retransmit_timed_out(me: MemberState, progress: Progress) -> None:
     """Retransmit messages that went unacknowledged for an election timeout. Called on every heartbeat."""
     silent = me.now_ms - progress.advanced_ms >= me.settings.election_ms
     if progress.snapshot is not None and silent:
-        progress.paused, progress.advanced_ms = False, me.now_ms
+        progress.paused = False
+        progress.advanced_ms = me.now_ms
     elif progress.inflight and silent:
         progress.probe()
 
@@ -306,7 +308,10 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
     """
     for progress in role.progress.values():
         if _is_responsive(me, progress):
-            has = progress.match if progress.snapshot is None else progress.snapshot.index
+            if progress.snapshot is None:
+                has = progress.match
+            else:
+                has = progress.snapshot.index
             if first <= has < index:
                 index = has
     return index
@@ -339,7 +344,13 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
             entries = me.log.slice(first, last, settings.bulk_bytes_max)
     prev_term = me.log.term_at(prev)
     assert prev_term is not None, (prev, me.log.first_index)
-    me.send_now.append(Send(member, Append(me.term, prev, prev_term, me.commit_index, tuple(entries)), bulk))
+    me.send_now.append(
+        Send(
+            member,
+            Append(term=me.term, prev_index=prev, prev_term=prev_term, commit=me.commit_index, entries=tuple(entries)),
+            bulk,
+        )
+    )
     if entries or progress.state is ProgressState.PROBE:
         size = sum(entry.size for entry in entries)
         progress.sent(prev + len(entries), bytes=size, bulk=bulk, now_ms=me.now_ms)

@@ -40,7 +40,9 @@ class Log:
 
     @property
     def last_term(self) -> int:
-        return self._runs[-1][1] if self._runs else self._before_term or 0
+        if self._runs:
+            return self._runs[-1][1]
+        return self._before_term or 0
 
     def term_at(self, index: int) -> int | None:
         """Return the term at `index`, which may be just before the first entry, or None if it is unknown."""

@@ -107,7 +107,8 @@ class Memberships:
 
 def apply_change(membership: Membership, change: Change) -> Configuration:
     """Return the configuration after `change`. Raises MemberRefused."""
-    voters, learners = dict(membership.voters), dict(membership.learners)
+    voters = dict(membership.voters)
+    learners = dict(membership.learners)
     match change:
         case AddLearner(member):
             if member.id in membership.members:
@@ -117,7 +118,9 @@ def apply_change(membership: Membership, change: Change) -> Configuration:
             learners[member.id] = member
         case Promote(id):
             if id not in learners:
-                reason = "is already a voter" if id in voters else "is not a member"
+                reason = "is not a member"
+                if id in voters:
+                    reason = "is already a voter"
                 raise MemberRefused(f"{id} {reason}: only a learner can be promoted", member=id)
             voters[id] = learners.pop(id)
         case Remove(id):

@@ -188,11 +188,13 @@ def decode_message(decoder: "msgspec.msgpack.Decoder[Message]", data: bytes) -> 
     except msgspec.MsgspecError as error:
         raise Refused(f"not a consensus message: {error}") from None
     if (append := message.append) is not None:
-        index, term = append.prev_index, append.prev_term
+        index = append.prev_index
+        term = append.prev_term
         for entry in append.entries:
             if entry.index != index + 1 or not term <= entry.term <= append.term:
                 raise Refused(f"not a consensus message: entry {entry} cannot follow {term}/{index}")
-            index, term = entry.index, entry.term
+            index = entry.index
+            term = entry.term
     return message
 
 

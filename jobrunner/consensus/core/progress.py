@@ -75,8 +75,12 @@ class Progress(msgspec.Struct):
     def acked(self, index: int, now_ms: int, *, last_index: int) -> None:
         """Record an acknowledgement of `index`. `last_index` is the leader's. Delayed messages never undo progress."""
         if index >= self.catch_up_index:
-            self.catch_up_ms = now_ms - self.catch_up_begun_ms if self.catch_up_index else None
-            self.catch_up_index, self.catch_up_begun_ms = last_index, now_ms
+            if self.catch_up_index:
+                self.catch_up_ms = now_ms - self.catch_up_begun_ms
+            else:
+                self.catch_up_ms = None
+            self.catch_up_index = last_index
+            self.catch_up_begun_ms = now_ms
         if index > self.match:
             self.match = index
             self.advanced_ms = now_ms
@@ -108,14 +112,19 @@ class Progress(msgspec.Struct):
 
     def send_snapshot(self, snapshot: SnapshotReader, now_ms: int) -> None:
         """Start sending `snapshot`."""
-        self.state, self.snapshot, self.offset = ProgressState.SNAPSHOT, snapshot, 0
-        self.paused, self.advanced_ms = False, now_ms
+        self.state = ProgressState.SNAPSHOT
+        self.snapshot = snapshot
+        self.offset = 0
+        self.paused = False
+        self.advanced_ms = now_ms
         self._forget_inflight()
 
     def resume_snapshot(self, index: int, offset: int, now_ms: int) -> None:
         """Resume the snapshot transfer at `offset`. Replies about another snapshot are ignored."""
         if self.snapshot is not None and self.snapshot.index == index and offset < self.snapshot.size:
-            self.offset, self.paused, self.advanced_ms = offset, False, now_ms
+            self.offset = offset
+            self.paused = False
+            self.advanced_ms = now_ms
 
     def probe(self, *, paused: bool = False) -> None:
         """Fall back to probing, because in-flight messages may be lost. A probe in progress continues."""

@@ -39,7 +39,9 @@ def quorums_during_change(before: int, after: int, commit_quorum: int = 0) -> Qu
     by one voter always do. Flexible quorums need one more voter: to commit while a voter is added, and to elect while
     one is removed.
     """
-    old, new, everyone = quorums_of(before, commit_quorum), quorums_of(after, commit_quorum), max(before, after)
+    old = quorums_of(before, commit_quorum)
+    new = quorums_of(after, commit_quorum)
+    everyone = max(before, after)
     return Quorums(max(new.commit, everyone + 1 - old.election), max(new.election, everyone + 1 - old.commit))
 
 
@@ -50,7 +52,9 @@ def voters_needed_for_change(before: int, after: int, commit_quorum: int, *, rem
     The other changes do not need one, so a leader that has lost it can still replace or remove lost members.
     """
     quorums = quorums_during_change(before, after, commit_quorum)
-    return max(quorums.commit, quorums.election) if removes_responsive else quorums.commit
+    if removes_responsive:
+        return max(quorums.commit, quorums.election)
+    return quorums.commit
 
 
 def quorum_index(matches: Iterable[int], quorum: int) -> int:

@@ -62,7 +62,13 @@ def encode_head(snapshot: Snapshot) -> bytes:
     group = snapshot.membership
     configuration = group.configuration
     meta = _encoder.encode(
-        _Meta(snapshot.index, snapshot.term, configuration.voters, configuration.learners, group.index)
+        _Meta(
+            index=snapshot.index,
+            term=snapshot.term,
+            voters=configuration.voters,
+            learners=configuration.learners,
+            config_index=group.index,
+        )
     )
     head = _HEAD.pack(_MAGIC, VERSION, len(meta), len(snapshot.data))
     crc = zlib.crc32(snapshot.data, zlib.crc32(meta, zlib.crc32(head)))
@@ -93,7 +99,15 @@ def decode_snapshot(data: bytes, path: str) -> Snapshot:
 
 def read_chunk(source: SnapshotReader, *, term: int, offset: int, bytes_max: int) -> SnapshotChunk:
     data = source.read(offset, bytes_max)
-    return SnapshotChunk(term, source.index, source.term, offset, source.size, zlib.crc32(data), data)
+    return SnapshotChunk(
+        term=term,
+        index=source.index,
+        snapshot_term=source.term,
+        offset=offset,
+        size=source.size,
+        crc=zlib.crc32(data),
+        data=data,
+    )
 
 
 @dataclass(slots=True)

@@ -103,8 +103,12 @@ class MemberState:
     def leader_address(self) -> str:
         """Return the leader's address for error messages and redirects, or ""."""
         leader = self.leader
-        known = self.members.get(leader) if leader is not None else None
-        return known.address if known is not None else ""
+        known = None
+        if leader is not None:
+            known = self.members.get(leader)
+        if known is None:
+            return ""
+        return known.address
 
     def has_live_leader(self) -> bool:
         """Return whether this member knows of a live leader.
@@ -127,7 +131,8 @@ class MemberState:
     def enter_term(self, term: int) -> None:
         """Advance to a later term and clear the vote."""
         assert term > self.term, (term, self.term)
-        self.term, self.vote = term, None
+        self.term = term
+        self.vote = None
 
     def become_follower(self, leader: MemberId | None) -> None:
         """Become a follower of `leader`, which is None if unknown."""

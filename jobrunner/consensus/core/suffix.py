@@ -43,9 +43,17 @@ def read_piece(me: MemberState, position: Position) -> Append | SnapshotChunk:
     term = log.term_at(index)
     if term is not None:
         entries = tuple(log.slice(index + 1, log.last_index, me.settings.bulk_bytes_max))
-        return Append(me.term, index, term, min(me.commit_index, entries[-1].index), entries)
+        return Append(
+            term=me.term,
+            prev_index=index,
+            prev_term=term,
+            commit=min(me.commit_index, entries[-1].index),
+            entries=entries,
+        )
     assert me.snapshot is not None, log.first_index
-    offset = position.offset if position.snapshot_index == me.snapshot.index else 0
+    offset = 0
+    if position.snapshot_index == me.snapshot.index:
+        offset = position.offset
     return read_chunk(me.snapshot, term=me.term, offset=offset, bytes_max=me.settings.snapshot_chunk_bytes)
 
 
@@ -65,11 +73,15 @@ def add_piece(me: MemberState, piece: Append | SnapshotChunk) -> Position | None
     Return None if the piece was stale, or if it completed a snapshot, which must be installed first.
     """
     if isinstance(piece, SnapshotChunk):
-        before = len(me.incoming.data) if me.incoming is not None and me.incoming.matches(piece) else -1
+        if me.incoming is not None and me.incoming.matches(piece):
+            before = len(me.incoming.data)
+        else:
+            before = -1
         if follower.add_chunk(me, piece) or me.incoming is None or len(me.incoming.data) == before:
             return None
         return end_position(me)
-    log, entries = me.log, piece.entries
+    log = me.log
+    entries = piece.entries
     if not entries or piece.prev_index < me.commit_index or log.matches(entries[-1].index, entries[-1].term):
         return None
     if not log.matches(piece.prev_index, piece.prev_term):

@@ -120,7 +120,8 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
 
     Raises CorruptData, with the file and offset, on any corruption.
     """
-    offset, seed = HEADER_BYTES, header.seed
+    offset = HEADER_BYTES
+    seed = header.seed
     while offset < len(data):
         length = check_frame(data, offset, header)
         if length is None and end_of(data, offset) == offset:
@@ -134,7 +135,8 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
             raise CorruptData(f"{path}: records are missing before offset {offset}", path=path, offset=offset)
         payload = data[offset + FRAME_BYTES : offset + length]
         yield Frame(offset, length, check, decode_payload(payload, path, offset))
-        offset, seed = offset + length, check
+        offset = offset + length
+        seed = check
 
 
 def end_of(data: bytes, offset: int) -> int:
@@ -159,7 +161,9 @@ def check_frame(data: bytes, offset: int, header: SegmentHeader) -> int | None:
     if length is None or offset + length > len(data):
         return None
     _, _, seed, check = _FRAME.unpack_from(data, offset)
-    return length if zlib.crc32(data[offset + FRAME_BYTES : offset + length], seed) == check else None
+    if zlib.crc32(data[offset + FRAME_BYTES : offset + length], seed) == check:
+        return length
+    return None
 
 
 def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
@@ -172,7 +176,8 @@ def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
     written = end_of(data, offset)
     if length is not None and offset + length < written:
         return False
-    start, behind = offset, max(offset + (length or FRAME_BYTES), written)
+    start = offset
+    behind = max(offset + (length or FRAME_BYTES), written)
     while start < behind:
         end = min(start // SECTOR * SECTOR + SECTOR, behind)
         if not any(data[start:end]):

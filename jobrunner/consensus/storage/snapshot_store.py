@@ -30,7 +30,9 @@ class StoredSnapshot:
         self, index: int, term: int, membership: Membership, file: File, data: bytes | bytearray | None = None
     ) -> None:
         """Wrap an open snapshot file. `data` caches the state machine's bytes until the first call to `data()`."""
-        self.index, self.term, self.membership = index, term, membership
+        self.index = index
+        self.term = term
+        self.membership = membership
         self.size = file.size()
         self._file = file
         self._data = data
@@ -40,7 +42,8 @@ class StoredSnapshot:
 
     def data(self, path: str = "the snapshot") -> bytes:
         """Return the state machine's bytes. Raises CorruptData."""
-        data, self._data = self._data, None
+        data = self._data
+        self._data = None
         return bytes(decode_snapshot(self.read(0, self.size), path).data if data is None else data)
 
     def __del__(self) -> None:
@@ -76,8 +79,12 @@ def newest_snapshot(files: Files, directory: str) -> StoredSnapshot | None:
             file.close()
             continue
         file.sync()
-        kept = snapshot.data if file.size() >= KEPT_BYTES_MIN else None
-        return StoredSnapshot(snapshot.index, snapshot.term, snapshot.membership, file, kept)
+        kept = None
+        if file.size() >= KEPT_BYTES_MIN:
+            kept = snapshot.data
+        return StoredSnapshot(
+            index=snapshot.index, term=snapshot.term, membership=snapshot.membership, file=file, data=kept
+        )
     if failure is not None:
         raise failure
     return None

@@ -221,10 +221,14 @@ class Store:
                 frames = self._frames
                 position = bisect_right(frames.firsts, first) - 1
                 assert position >= 0, (first, "is not stored")
-                end = frames.firsts[position + 1] if position + 1 < len(frames.firsts) else self._next_index
+                if position + 1 < len(frames.firsts):
+                    end = frames.firsts[position + 1]
+                else:
+                    end = self._next_index
                 assert first < end, (first, "is not stored")
                 segment = self._segments[frames.numbers[position] - self._segments[0].number]
-                offset, length = frames.offsets[position], frames.lengths[position]
+                offset = frames.offsets[position]
+                length = frames.lengths[position]
             for entry in self._read_frame(segment, offset, length).entries:
                 if first <= entry.index < end and entry.index <= last:
                     bytes_max -= entry.size
@@ -261,7 +265,8 @@ class Store:
     def _restart_log_after(self, index: int, state: HardState) -> None:
         """Start a new segment at the entry after `index`, then delete the older segments."""
         last = self._segments[-1].number
-        self.state, self._next_index = state, index + 1
+        self.state = state
+        self._next_index = index + 1
         self._rotate()
         self._drop_segments(last)
 
@@ -362,7 +367,7 @@ class Store:
         except BaseException:
             file.close()
             raise
-        segment = OpenSegment(number, path, file, header, HEADER_BYTES)
+        segment = OpenSegment(number=number, path=path, file=file, header=header, size=HEADER_BYTES)
         self._segments.append(segment)
         for frame in read_frames(data, header, path=path, is_last=is_last):
             self._check_record(frame, log, path)
@@ -390,7 +395,8 @@ class Store:
 
     def _check_continuation(self, header: SegmentHeader, path: str) -> None:
         """Check that a segment continues the previous one, is the first, or starts after an installed snapshot."""
-        log, snapshot = self.log, self.snapshot
+        log = self.log
+        snapshot = self.snapshot
         after = snapshot is not None and header.first_index == snapshot.index + 1
         if snapshot is not None and not self._segments and header.first_index > 1:
             log.reset(header.first_index - 1, None)  # An old segment that `install` has not removed yet.
@@ -398,20 +404,24 @@ class Store:
             raise CorruptData(f"{path} does not continue the segment before it", path=path, offset=0)
         elif snapshot is not None and header.first_index != self._next_index:
             log.reset(snapshot.index, snapshot.term)
-        self._seed, self._next_index = header.seed, header.first_index
+        self._seed = header.seed
+        self._next_index = header.first_index
 
     def _check_record(self, frame: Frame, log: Log, path: str) -> None:
         """Raise CorruptData if a record is inconsistent with the preceding ones."""
-        state, before = frame.save.state, self.state
+        state = frame.save.state
+        before = self.state
         wrong = ""
-        index, term = self._next_index - 1, 0
+        index = self._next_index - 1
+        term = 0
         if frame.save.entries:
             index = min(index, frame.save.entries[0].index - 1)
             term = log.term_at(index) or 0
         for entry in frame.save.entries:
             if entry.index != index + 1 or entry.index <= before.commit or not term <= entry.term <= state.term:
                 wrong = f"entry {entry} cannot follow {term}/{index}"
-            index, term = entry.index, entry.term
+            index = entry.index
+            term = entry.term
         if state.term < before.term or (state.term == before.term and before.vote not in (None, state.vote)):
             wrong = f"term {state.term} vote {state.vote} cannot follow term {before.term} vote {before.vote}"
         if not before.commit <= state.commit <= index:
@@ -429,7 +439,7 @@ class Store:
         state = Save(self.state, ())
         frame, check = encode_frame(state, header, self._seed)
         write_atomically(path, head + frame, files=self._files)
-        segment = OpenSegment(number, path, self._files.open(path), header, HEADER_BYTES)
+        segment = OpenSegment(number=number, path=path, file=self._files.open(path), header=header, size=HEADER_BYTES)
         with self._frames_lock:
             self._segments.append(segment)
         self._record_frame(segment, state, offset=HEADER_BYTES, length=len(frame), check=check)
@@ -438,7 +448,8 @@ class Store:
         """Index a frame's entries, superseding any that they replace."""
         self.state = save.state
         self._seed = check
-        segment.last_frame, segment.size = offset, offset + length
+        segment.last_frame = offset
+        segment.size = offset + length
         if not save.entries:
             return
         first = save.entries[0].index
@@ -485,7 +496,10 @@ class WriteGuard:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, OSError):
-            kind = CorruptData if isinstance(error, FileNotFoundError) else StorageFailed
+            if isinstance(error, FileNotFoundError):
+                kind = CorruptData
+            else:
+                kind = StorageFailed
             self._failed = kind(f"{self._directory}: {error}", path=self._directory)
             raise self._failed from error
         self._failed = self._failed or error
@@ -561,7 +575,9 @@ def replay(
 
 
 def _each_proposal(store: Store, take: Callable[[bytes], object]) -> None:
-    index = store.snapshot.index if store.snapshot is not None else 0
+    index = 0
+    if store.snapshot is not None:
+        index = store.snapshot.index
     while index < store.log.last_index:
         for entry in store.read(index + 1, store.log.last_index, _PAGE_BYTES):
             if entry.kind == EntryKind.DATA:
@@ -570,10 +586,22 @@ def _each_proposal(store: Store, take: Callable[[bytes], object]) -> None:
 
 
 def _summarize(store: Store) -> LogSummary:
-    log, state = store.log, store.state
+    log = store.log
+    state = store.state
     voters = frozenset(log.memberships.current.voters)
-    begun_at = store.snapshot.index if store.snapshot is not None else 1
+    begun_at = 1
+    if store.snapshot is not None:
+        begun_at = store.snapshot.index
     took_part = log.last_index > begun_at or state.vote is not None or state.term > log.last_term
     term = max(state.term, log.last_term)
     election = quorums_in(log, state.commit, store.identity.rules.commit_quorum).election
-    return LogSummary(store.identity, term, log.last_term, log.last_index, state.commit, voters, took_part, election)
+    return LogSummary(
+        identity=store.identity,
+        term=term,
+        last_term=log.last_term,
+        last_index=log.last_index,
+        commit=state.commit,
+        voters=voters,
+        took_part=took_part,
+        election_quorum=election,
+    )

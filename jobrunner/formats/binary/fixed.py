@@ -70,12 +70,15 @@ class RecordsReader(RecordReader):
     """A source of record lists or batches. `position` refers to the most recently yielded one."""
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Records) -> None:
-        self._stream, self._range = stream, byte_range
-        self._length, self._key = options.length, options.key
+        self._stream = stream
+        self._range = byte_range
+        self._length = options.length
+        self._key = options.key
         self._offset = 0
 
     def __iter__(self) -> Iterator[list[Any]]:
-        length, key = self._length, self._key
+        length = self._length
+        key = self._key
         for data in self._blocks():
             records = [data[at : at + length] for at in range(0, len(data), length)]
             yield [(record[:key], record[key:]) for record in records] if key else records
@@ -96,7 +99,8 @@ class RecordsReader(RecordReader):
 
     def _blocks(self) -> Iterator[bytes]:
         """Yield blocks of whole records. Raises InputChanged, BadInput, OSError."""
-        planned, length = self._range.file, self._length
+        planned = self._range.file
+        length = self._length
         if planned.bytes % length:
             raise BadInput(
                 f"{planned.url}: {planned.bytes} bytes is not a multiple of the record length {length}",
@@ -173,5 +177,8 @@ def _cells(column: Any) -> Any:
     width = int(offsets[1] - offsets[0])
     if not (np.diff(offsets) == width).all():
         return None
-    raw = np.frombuffer(column.buffers()[2], np.uint8) if width else np.empty(0, np.uint8)
+    if width:
+        raw = np.frombuffer(column.buffers()[2], np.uint8)
+    else:
+        raw = np.empty(0, np.uint8)
     return raw[offsets[0] : offsets[0] + width * len(column)].reshape(len(column), width)

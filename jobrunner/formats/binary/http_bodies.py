@@ -34,7 +34,8 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
     """
     names = f"{headers.get('content-encoding', '')},{headers.get('transfer-encoding', '')}".lower()
     codings = [name for name in map(str.strip, names.split(",")) if name not in _NO_CODING]
-    length, missing = headers.get("content-length", "").partition(",")[0], ""
+    length = headers.get("content-length", "").partition(",")[0]
+    missing = ""
     if "chunked" not in codings and length.isdecimal() and len(body) < int(length):
         missing = f"the HTTP body has {len(body)} of {length} bytes"
     for coding in reversed(codings):

@@ -102,7 +102,9 @@ class SequenceReader(RecordReader):
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange) -> None:
         self.url = byte_range.file.url
-        self._stream, self._range, self._bytes_max = stream, byte_range, byte_range.context.line_bytes_max
+        self._stream = stream
+        self._range = byte_range
+        self._bytes_max = byte_range.context.line_bytes_max
         self._segment = 0
 
     def position(self, record: int) -> RecordPosition:
@@ -157,7 +159,8 @@ class SequenceReader(RecordReader):
             return bytes
         if header.codec not in CODECS:
             raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(CODECS)}")
-        kind, url = CODECS[header.codec], self.url
+        kind = CODECS[header.codec]
+        url = self.url
         return lambda data: compression.DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
 
     def take(self, file: BinaryIO, size: int) -> bytes:
@@ -197,7 +200,8 @@ def _records(
                 break
             if keys:
                 yield keys, values
-                keys, values = [], []
+                keys = []
+                values = []
             reader.begins(segment)
             continue
         key_length = _INT.unpack(reader.take(file, _INT.size))[0]
@@ -205,7 +209,8 @@ def _records(
         values.append(unpack(reader.take(file, length - key_length)))
         if len(keys) >= _RECORDS:
             yield keys, values
-            keys, values = [], []
+            keys = []
+            values = []
     if keys:
         yield keys, values
 
@@ -234,7 +239,9 @@ def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:
 
 
 def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
-    sizes, at, parts = io.BytesIO(lengths), 0, []
+    sizes = io.BytesIO(lengths)
+    at = 0
+    parts = []
     for _ in range(count):
         size = _read_vint(sizes)
         parts.append(data[at : at + size])
@@ -248,7 +255,8 @@ def read_header(file: BinaryIO) -> SequenceHeader:
     """Read the header. Raises EOFError, ValueError or struct.error unless the file is a version 6 SequenceFile."""
     if file.read(len(MAGIC)) != MAGIC:
         raise ValueError("missing version 6 header")
-    key, value = _last_name(file), _last_name(file)
+    key = _last_name(file)
+    value = _last_name(file)
     packed, blocks = file.read(2)
     codec = _last_name(file) if packed else ""
     for _ in range(2 * _INT.unpack(file.read(_INT.size))[0]):  # Skip the metadata.
@@ -256,7 +264,7 @@ def read_header(file: BinaryIO) -> SequenceHeader:
     mark = file.read(_MARK_BYTES)
     if len(mark) < _MARK_BYTES:
         raise EOFError("unexpected end of file in the header")
-    return SequenceHeader(key, value, bool(blocks), codec, mark, file.tell())
+    return SequenceHeader(key=key, value=value, blocks=bool(blocks), codec=codec, mark=mark, end=file.tell())
 
 
 def _last_name(file: BinaryIO) -> str:
@@ -326,8 +334,12 @@ def _class_of(column: pa.Field, wanted: str) -> str:
     if wanted and (wanted in fitting or kind == "null"):  # A part without pairs has no types.
         return wanted
     if wanted or not fitting:
-        fix = f"allowed: {', '.join(fitting)}" if fitting else "convert it to text or bytes, or write Avro or Parquet"
-        subject = f"{wanted} cannot" if wanted else "no Writable can"
+        fix = "convert it to text or bytes, or write Avro or Parquet"
+        if fitting:
+            fix = f"allowed: {', '.join(fitting)}"
+        subject = "no Writable can"
+        if wanted:
+            subject = f"{wanted} cannot"
         raise BadOutput(f"SequenceFile: {subject} hold a {column.name} of type {kind}; {fix}")
     return fitting[0]
 
@@ -336,7 +348,8 @@ class _BlockWriter:
     """A writer of tables with a key and a value column. Methods raise BadOutput."""
 
     def __init__(self, file: BinaryIO, classes: list[str]) -> None:
-        self._file, self._classes = file, classes
+        self._file = file
+        self._classes = classes
         self._mark = b""  # Set once the header is written.
 
     def write_table(self, table: pa.Table) -> None:

@@ -38,7 +38,8 @@ _BUFFER_BYTES = 1 << 16
 _CHAIN_BYTES = 1 << 16  # More than a stored deflate block.
 _HEADER_BYTES_MAX = 1 << 24
 _PLAIN_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
-_LIST_RECORDS, _LIST_BYTES = 4_096, 1 << 21
+_LIST_RECORDS = 4_096
+_LIST_BYTES = 1 << 21
 _SHOWN_BYTES = 1 << 16  # Of the block of a bad record.
 
 
@@ -94,8 +95,11 @@ class WarcReader(RecordReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Warc) -> None:
         from warcio.statusandheaders import StatusAndHeadersParser
 
-        self._file, self._range, self._options = stream, byte_range, options
-        self._url, self._context = byte_range.file.url, byte_range.context
+        self._file = stream
+        self._range = byte_range
+        self._options = options
+        self._url = byte_range.file.url
+        self._context = byte_range.context
         self._parser = StatusAndHeadersParser([], verify=False)
         self._offset, self._offsets = 0, list[int]()  # Of the current record, and of the records in the last list.
 
@@ -104,7 +108,9 @@ class WarcReader(RecordReader):
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield non-empty lists of records. Raises InputChanged, BadInput, BadCompression, OSError."""
-        records, offsets, size = list[Any](), list[int](), 0
+        records = list[Any]()
+        offsets = list[int]()
+        size = 0
         for record in self._records():
             records.append(record)
             offsets.append(self._offset)
@@ -112,12 +118,15 @@ class WarcReader(RecordReader):
             if len(records) >= _LIST_RECORDS or size >= _LIST_BYTES:
                 self._offsets = offsets
                 yield records
-                records, offsets, size = [], [], 0
+                records = []
+                offsets = []
+                size = 0
         self._offsets = offsets
         yield from [records] if records else ()
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        text, headers = pa.string(), pa.map_(pa.string(), pa.string())
+        text = pa.string()
+        headers = pa.map_(pa.string(), pa.string())
         schema = pa.schema({
             "type": text, "url": text, "headers": headers, "method": text, "status": pa.int64(),
             "http_headers": headers, "payload": pa.binary(), "truncated": text,
@@ -155,12 +164,18 @@ class WarcReader(RecordReader):
 
     def _compressed_starts(self, codec: str) -> Iterator[tuple[BinaryIO, bool]]:
         """Yield the decompressed text at the start of each record of the range."""
-        file, size = self._file, self._range.file.bytes
+        file = self._file
+        size = self._range.file.bytes
         first: int | None = None if self._range.start else 0
         stop: int | None = None
         if codec == "gzip" and size != UNSIZED:
-            first = _find_member(file, start=self._range.start, end=self._range.end) if self._range.start else 0
-            stop = None if first is None else _find_member(file, start=self._range.end, end=size)
+            first = 0
+            if self._range.start:
+                first = _find_member(file, start=self._range.start, end=self._range.end)
+            if first is None:
+                stop = None
+            else:
+                stop = _find_member(file, start=self._range.end, end=size)
         if first is None:
             return
         self._offset = file.seek(first)
@@ -190,7 +205,8 @@ class WarcReader(RecordReader):
         headers = _fields(self._parser.parse(io.BytesIO(header)))
         if not headers.get("content-length", "").isdecimal():
             raise ValueError("a record has no valid Content-Length")
-        size, block = int(headers["content-length"]), None
+        size = int(headers["content-length"])
+        block = None
         if is_wanted and (not self._options.types or headers.get("warc-type", "").lower() in self._options.types):
             if size > (size_max := self._context.line_bytes_max):
                 raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {size_max}")
@@ -206,7 +222,8 @@ class WarcReader(RecordReader):
 
     def _record(self, headers: dict[str, str], block: bytes) -> dict[str, Any]:
         """Return the record that the map function receives. Raises ValueError for a bad record."""
-        kind, url = headers.get("warc-type", "").lower(), headers.get("warc-target-uri")
+        kind = headers.get("warc-type", "").lower()
+        url = headers.get("warc-target-uri")
         record: dict[str, Any] = {
             "type": kind, "url": url[1:-1] if url and url[0] + url[-1] == "<>" else url, "headers": headers,
             "method": None, "status": None, "http_headers": {}, "payload": block,
@@ -255,7 +272,10 @@ def _fields(parsed: Any) -> dict[str, str]:
     for name, value in parsed.headers:
         name = name.lower()
         separator = "\n" if name == "set-cookie" else ", "
-        fields[name] = f"{fields[name]}{separator}{value}" if name in fields else value
+        if name in fields:
+            fields[name] = f"{fields[name]}{separator}{value}"
+        else:
+            fields[name] = value
     return fields
 
 
@@ -275,14 +295,18 @@ def _gzip_blocks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     while data or (data := file.read(_BUFFER_BYTES)):
         if not (data := data.lstrip(b"\0")):  # gzip allows padding.
             continue
-        offset, member = file.tell() - len(data), compression.gzip_decompressor()
+        offset = file.tell() - len(data)
+        member = compression.gzip_decompressor()
         while not member.eof:
             data = data or file.read(_BUFFER_BYTES)
             if text := member.decompress(data, _BUFFER_BYTES):
                 yield offset, text
             elif not data and not member.eof:
                 raise EOFError("unexpected end of file in a gzip member")
-            data = member.unused_data if member.eof else member.unconsumed_tail
+            if member.eof:
+                data = member.unused_data
+            else:
+                data = member.unconsumed_tail
 
 
 def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
@@ -311,8 +335,11 @@ class _Text(io.RawIOBase):
     """
 
     def __init__(self, blocks: Iterator[tuple[int, bytes]]) -> None:
-        self.member, self.member_position = -1, 0
-        self._blocks, self._left, self._position = blocks, memoryview(b""), 0
+        self.member = -1
+        self.member_position = 0
+        self._blocks = blocks
+        self._left = memoryview(b"")
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -324,7 +351,8 @@ class _Text(io.RawIOBase):
         if not self._left:
             member, data = next(self._blocks, (self.member, b""))
             if member != self.member:
-                self.member, self.member_position = member, self._position
+                self.member = member
+                self.member_position = self._position
             self._left = memoryview(data)
         count = min(len(buffer), len(self._left))
         buffer[:count], self._left = self._left[:count], self._left[count:]

@@ -51,7 +51,10 @@ class File:
             return data
         with _storage_errors(planned):
             with open_input(planned.url) as stream:
-                data = stream.read() if planned.bytes == UNSIZED else read_exactly(stream, planned.bytes)
+                if planned.bytes == UNSIZED:
+                    data = stream.read()
+                else:
+                    data = read_exactly(stream, planned.bytes)
             check_unchanged(planned)
             if len(data) < planned.bytes:
                 raise OSError(errno.EIO, f"received {len(data)} of {planned.bytes} bytes")
@@ -72,7 +75,9 @@ class File:
             check_unchanged(self._planned)
             raw = _CheckedFile(open_input(self._planned.url), self._planned, self.path)
         stream = io.BufferedReader(raw, _BUFFER_BYTES)
-        return cast(BinaryIO, stream) if mode == "rb" else io.TextIOWrapper(stream, **{"encoding": "utf-8", **options})
+        if mode == "rb":
+            return cast(BinaryIO, stream)
+        return io.TextIOWrapper(stream, **{"encoding": "utf-8", **options})
 
     def __repr__(self) -> str:
         return f"File({shown_url(self.path)!r})"
@@ -97,7 +102,9 @@ def _read_local(planned: InputFile) -> bytes | None:
             os.close(descriptor)
     except OSError:
         return None
-    return data if len(data) == status.st_size == planned.bytes and status.st_mtime_ns == planned.mtime_ns else None
+    if len(data) == status.st_size == planned.bytes and status.st_mtime_ns == planned.mtime_ns:
+        return data
+    return None
 
 
 @contextmanager
@@ -119,7 +126,9 @@ class _CheckedFile(io.RawIOBase):
 
     def __init__(self, file: BinaryIO, planned: InputFile, name: str) -> None:
         self.name = name
-        self._file, self._planned, self._is_checked = file, planned, True
+        self._file = file
+        self._planned = planned
+        self._is_checked = True
 
     def readable(self) -> bool:
         return True

@@ -17,7 +17,8 @@ TIMEOUT_S = 60.0
 
 _READS_MAX = 10
 _READING_MAX_S = 150.0  # No retry starts later than this.
-_BACKOFF_S, _BACKOFF_MAX_S = 0.02, 0.5
+_BACKOFF_S = 0.02
+_BACKOFF_MAX_S = 0.5
 
 
 def send_once(request: Callable[[], T]) -> T:

@@ -99,14 +99,18 @@ class DeltaLog(Table):
         _sync_log(location, 0)
 
     def state_after(self, error: Exception) -> TransactionState:
-        return "ended" if is_local(self.address.name) else "open"
+        if is_local(self.address.name):
+            return "ended"
+        return "open"
 
 
 class _DeltaSnapshot(Snapshot):
     def __init__(self, address: Address, table: DeltaTable) -> None:
-        self.version, self.location = table.version(), address.name
+        self.version = table.version()
+        self.location = address.name
         self.table_id = str(table.metadata().id)
-        self._address, self._table = address, table
+        self._address = address
+        self._table = table
         self._schema = pa.schema(table.schema().to_arrow())
         self._settings = table.metadata().configuration
         self._mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
@@ -116,15 +120,22 @@ class _DeltaSnapshot(Snapshot):
         if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
             raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")
         actions = self._actions()
-        vectors = self._deletion_vectors() if any(action["has_deletions"] for action in actions) else {}
-        root, files = unquote(self._table.table_uri).rstrip("/"), []
+        if any(action["has_deletions"] for action in actions):
+            vectors = self._deletion_vectors()
+        else:
+            vectors = {}
+        root = unquote(self._table.table_uri).rstrip("/")
+        files = []
         for action in actions:
             path = unquote(action["path"])
             is_absolute = bool(re.match(r"[a-z][a-z0-9+.-]*:/", action["path"]))
             vector = vectors.get(path if is_absolute else f"{root}/{path}", b"")
             if action["has_deletions"] and not vector:
                 raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
-            url = re.sub("^file:(//)?", "", path) if is_absolute else f"{self.location}/{path}"
+            if is_absolute:
+                url = re.sub("^file:(//)?", "", path)
+            else:
+                url = f"{self.location}/{path}"
             constants = dict(zip(self._partition, action["partition"], strict=True))
             for name, value in constants.items():
                 if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
@@ -132,7 +143,15 @@ class _DeltaSnapshot(Snapshot):
                         f"{self._address} is partitioned by the binary column {name}, whose values deltalake does not "
                         "read as it wrote them: partition the table by a string instead"
                     )
-            files.append(ScanFile(url, action["size_bytes"], action["num_records"] or 0, constants, vector))
+            files.append(
+                ScanFile(
+                    url=url,
+                    bytes=action["size_bytes"],
+                    records=action["num_records"] or 0,
+                    constants=constants,
+                    deletion_vector=vector,
+                )
+            )
         declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
         variants = [field["name"] for field in declared if _has_variant(field["type"])]
         return make_scan([rebuild(field, self._stored_as) for field in self._schema], files, variants)
@@ -150,8 +169,13 @@ class _DeltaSnapshot(Snapshot):
         """Return the live files, with `partition` as a tuple of `stored_value`s."""
         table = pa.table(self._table.get_add_actions())
         actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
-        values = [table["partition"].combine_chunks().field(name) for name in self._partition] if actions else []
-        vectors = table["deletion_vector"].is_valid().to_pylist() if "deletion_vector" in table.schema.names else None
+        if actions:
+            values = [table["partition"].combine_chunks().field(name) for name in self._partition]
+        else:
+            values = []
+        vectors = None
+        if "deletion_vector" in table.schema.names:
+            vectors = table["deletion_vector"].is_valid().to_pylist()
         for number, action in enumerate(actions):
             action["partition"] = tuple(stored_value(column[number]) for column in values)
             action["has_deletions"] = bool(vectors and vectors[number])
@@ -287,7 +311,8 @@ def _has_unreadable_log(path: str) -> bool:
 def _sync_log(location: str, version: int) -> None:
     """Make a local commit durable, which deltalake does not do."""
     if is_local(location):
-        log, files = os.path.join(location, LOG), RealFiles(waits=False)
+        log = os.path.join(location, LOG)
+        files = RealFiles(waits=False)
         with suppress(FileNotFoundError), open(os.path.join(log, f"{version:020d}.json"), "rb") as file:
             os.fsync(file.fileno())
         files.sync_dir(log)

@@ -60,7 +60,12 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(f"{name}: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
         for option in ("partition_by", "columns"):
             value = getattr(self, option)
-            names = (value,) if isinstance(value, str) else tuple(value) if isinstance(value, Iterable) else (value,)
+            if isinstance(value, str):
+                names = (value,)
+            elif isinstance(value, Iterable):
+                names = tuple(value)
+            else:
+                names = (value,)
             if not all(isinstance(one, str) and one for one in names) or len(set(names)) < len(names):
                 raise SpecError(f"{name}: found {option} {value!r}, allowed: a list of distinct column names")
             force_setattr(self, option, names)
@@ -121,7 +126,12 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def check_output_options(self) -> None:
         if self.pinned is not None or self.columns:
-            option = "columns" if self.columns else "version" if self.kind == "delta" else "snapshot"
+            if self.columns:
+                option = "columns"
+            elif self.kind == "delta":
+                option = "version"
+            else:
+                option = "snapshot"
             raise SpecError(f"output_format: found {type(self).__name__}({option}=...), which is only for input")
 
     def rows_required(self) -> str:
@@ -129,7 +139,9 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def row_schema(self) -> pa.Schema | None:
         layout = self.target.layout
-        return TableFormat.row_schema(self) if layout is None else layout.schema
+        if layout is None:
+            return TableFormat.row_schema(self)
+        return layout.schema
 
     def partitioning(self) -> Sequence[str]:
         return [field.column for field in self.target.partition]
@@ -204,7 +216,9 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
     def address(self, url: str) -> Address:
         """A table that a job has written is also found by the URL of its directory, as in `JobResult.output`."""
         if not is_identifier(url):
-            found = stored_address(canonical_url(url)) if "/" in url else None
+            found = None
+            if "/" in url:
+                found = stored_address(canonical_url(url))
             if found is None or found.kind != "iceberg":
                 raise SpecError(f"Iceberg: found the table {shown_url(url)!r}, allowed: namespace.table, as shop.sales")
             return found
@@ -242,7 +256,10 @@ def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:
         return canonical_url(catalog.__fspath__())
     if hasattr(catalog, "load_table") and hasattr(catalog, "properties"):  # A pyiceberg Catalog.
         catalog = {**catalog.properties, "name": catalog.name}
-    properties = {"uri": catalog} if isinstance(catalog, str) else catalog
+    if isinstance(catalog, str):
+        properties = {"uri": catalog}
+    else:
+        properties = catalog
     if not (isinstance(properties, Mapping) and all(type(one) is str for pair in properties.items() for one in pair)):
         found = type(catalog).__name__
         raise SpecError(f"catalog: found a {found}, allowed: a name, a URI, a directory or a dict of strings")
@@ -252,7 +269,9 @@ def _checked_catalog(catalog: Any) -> str | dict[str, str] | None:
                 f"catalog: {name} may hold a secret, which would be stored with the job; configure the catalog in "
                 ".pyiceberg.yaml or with PYICEBERG_CATALOG__NAME__... on every host, and pass its name"
             )
-    return catalog if isinstance(catalog, str) else dict(properties)
+    if isinstance(catalog, str):
+        return catalog
+    return dict(properties)
 
 
 def is_identifier(text: str) -> bool:

@@ -85,7 +85,10 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
     config = trusted_config()
     name = config.get_default_catalog_name()
     if catalog is None:
-        catalog = name if config.get_catalog_config(name) else f"./{DEFAULT_WAREHOUSE}"
+        if config.get_catalog_config(name):
+            catalog = name
+        else:
+            catalog = f"./{DEFAULT_WAREHOUSE}"
     if not isinstance(catalog, str):
         properties = {"name": name, **catalog}
     elif not is_local(catalog):
@@ -119,7 +122,9 @@ def _with_absolute_paths(properties: dict[str, str]) -> dict[str, str]:
 
 
 def _location_of(url: str) -> str:
-    return f"file://{url}" if is_local(url) else url
+    if is_local(url):
+        return f"file://{url}"
+    return url
 
 
 class IcebergCatalog(Table):
@@ -168,11 +173,15 @@ class IcebergCatalog(Table):
         return _IcebergSnapshot(self, table, version)
 
     def _read(self, request: Callable[[], T]) -> T:
-        return request() if self.address.catalog_file else send_with_retries(request)
+        if self.address.catalog_file:
+            return request()
+        return send_with_retries(request)
 
     def _write(self, request: Callable[[], T]) -> T:
         """Send a request once. SQLite runs in the caller's thread, so that its transaction is over after an error."""
-        return request() if self.address.catalog_file else send_once(request)
+        if self.address.catalog_file:
+            return request()
+        return send_once(request)
 
     def _has_namespace(self, namespace: str) -> bool:
         return self._read(lambda: self._catalog.namespace_exists(namespace))
@@ -233,7 +242,9 @@ class IcebergCatalog(Table):
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
             return "ended"
-        return "rejected" if isinstance(error, REJECTIONS) else "open"
+        if isinstance(error, REJECTIONS):
+            return "rejected"
+        return "open"
 
 
 def _check_data_path(address: Address, metadata: TableMetadata) -> None:
@@ -262,12 +273,20 @@ def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
 class _IcebergSnapshot(Snapshot):
     def __init__(self, owner: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
         self._owner = owner
-        self._address, self._table, self._pinned = owner.address, table, version
-        self._snapshot = table.current_snapshot() if version is None else table.snapshot_by_id(version)
+        self._address = owner.address
+        self._table = table
+        self._pinned = version
+        if version is None:
+            self._snapshot = table.current_snapshot()
+        else:
+            self._snapshot = table.snapshot_by_id(version)
         if version is not None and self._snapshot is None:
             latest = ", ".join(str(one.snapshot_id) for one in table.snapshots()[-5:]) or "none"
             raise SpecError(f"snapshot: found {version}, allowed: a snapshot of {self._address} (the latest: {latest})")
-        self.version = self._snapshot.snapshot_id if self._snapshot else -1
+        if self._snapshot:
+            self.version = self._snapshot.snapshot_id
+        else:
+            self.version = -1
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
 
@@ -289,7 +308,10 @@ class _IcebergSnapshot(Snapshot):
             file = entry.data_file
             is_equality = file.content == manifest.DataFileContent.EQUALITY_DELETES
             if is_equality or file.file_format != manifest.FileFormat.PARQUET:
-                kind = "equality deletes" if is_equality else f"deletes in {file.file_format.name.title()} files"
+                if is_equality:
+                    kind = "equality deletes"
+                else:
+                    kind = f"deletes in {file.file_format.name.title()} files"
                 raise SpecError(
                     f"{self._address} has {kind}, which jobrunner cannot apply: compact the table first, and remove "
                     "its dangling delete files"
@@ -305,7 +327,10 @@ class _IcebergSnapshot(Snapshot):
             if schema.find_field(number).initial_default is not None:
                 column = schema.find_column_name(number)
                 raise SpecError(f"{self._address} has a default value for {column}, which jobrunner cannot apply")
-        names = None if mapping is None else dict(_mapped_names(mapping.root))
+        if mapping is None:
+            names = None
+        else:
+            names = dict(_mapped_names(mapping.root))
 
         def change(field: pa.Field) -> pa.Field:
             number = int(field_id(field) or 0)
@@ -320,7 +345,10 @@ class _IcebergSnapshot(Snapshot):
 
     def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
         if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:
-            kind = "encrypted" if file.key_metadata else file.file_format.name
+            if file.key_metadata:
+                kind = "encrypted"
+            else:
+                kind = file.file_format.name
             raise SpecError(f"{self._address} has the {kind} file {file.file_path}; jobrunner reads only plain Parquet")
         # Files that were imported from Hive lack their partition columns.
         columns = {field.field_id: field.name for field in schema.fields}
@@ -348,13 +376,19 @@ class _IcebergSnapshot(Snapshot):
         if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
         _check_data_path(self._address, table.metadata)
-        columns, partition = {field.field_id: field.name for field in table.schema().fields}, []
+        columns = {field.field_id: field.name for field in table.schema().fields}
+        partition = []
         for field in table.spec().fields:
             if field.source_id not in columns or isinstance(field.transform, UnknownTransform):
-                what = "a nested or dropped column" if field.source_id not in columns else "an unknown transform"
+                what = "an unknown transform"
+                if field.source_id not in columns:
+                    what = "a nested or dropped column"
                 raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
-        files = self._live_files() if mode in OVERWRITING and len(table.specs()) > 1 else []
+        if mode in OVERWRITING and len(table.specs()) > 1:
+            files = self._live_files()
+        else:
+            files = []
         earlier = {file.spec_id for file in files} - {table.spec().spec_id}
         for field in (field for spec in sorted(earlier) for field in table.specs()[spec].fields):
             if field.source_id not in table.schema().field_ids:
@@ -371,7 +405,11 @@ class _IcebergSnapshot(Snapshot):
 
     def outcome(self, job: JobId) -> Outcome | None:
         mark = self._table.properties.get(_MARK + job)
-        return None if mark is None else "aborted" if mark == "aborted" else "committed"
+        if mark is None:
+            return None
+        if mark == "aborted":
+            return "aborted"
+        return "committed"
 
     def is_placeholder(self) -> bool:
         summaries = [snapshot.summary for snapshot in self._table.snapshots()]
@@ -379,7 +417,10 @@ class _IcebergSnapshot(Snapshot):
 
     def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
         check_no_plugin(self._address, self._table.properties)
-        old = self._live_files() if mode in OVERWRITING else []
+        if mode in OVERWRITING:
+            old = self._live_files()
+        else:
+            old = []
         if mode == "overwrite_partitions":
             written = {_partition_record(file) for file in files}
             old = [file for file in old if file.partition in written]
@@ -443,7 +484,11 @@ def _arrow_schema(schema: Schema) -> pa.Schema:
 
 def _stored_value(value: Any) -> Any:
     """Like `scan.stored_value`, for a value in a manifest."""
-    return str(value) if isinstance(value, Decimal) else value.bytes if isinstance(value, UUID) else value
+    if isinstance(value, Decimal):
+        return str(value)
+    if isinstance(value, UUID):
+        return value.bytes
+    return value
 
 
 def _mapped_names(fields: Sequence[Any]) -> Iterator[tuple[int, list[str]]]:

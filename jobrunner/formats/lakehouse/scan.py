@@ -97,7 +97,9 @@ def stored_value(value: pa.Scalar) -> Any:
     """Return a partition value as msgpack can store it: dates and times as integers, and decimals as text."""
     if pa.types.is_temporal(value.type):
         return value.value
-    return str(value.as_py()) if value.is_valid and pa.types.is_decimal(value.type) else value.as_py()
+    if value.is_valid and pa.types.is_decimal(value.type):
+        return str(value.as_py())
+    return value.as_py()
 
 
 def pack_deletions(is_kept: np.ndarray[Any, Any]) -> bytes:
@@ -120,7 +122,12 @@ def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iter
 
     def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
         data = msgspec.msgpack.encode(_Split(Scan(scan.encoded_schema, files), shard, shards, bool(tasks)))
-        more = f" and {len(files) - 1} more" if len(files) > 1 else f", {shard + 1} of {shards}" if shards > 1 else ""
+        if len(files) > 1:
+            more = f" and {len(files) - 1} more"
+        elif shards > 1:
+            more = f", {shard + 1} of {shards}"
+        else:
+            more = ""
         return InputSplit(f"{files[0].url}{more} ({name})", data)
 
     group: list[ScanFile] = []
@@ -128,7 +135,8 @@ def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iter
     for file in scan.files:
         if group and filled + file.bytes > split_bytes:
             yield split(group)
-            group, filled = [], 0
+            group = []
+            filled = 0
         if (shards := round(file.bytes / split_bytes)) > 1:
             yield from (split([file], shard, shards) for shard in range(shards))
         else:
@@ -166,10 +174,12 @@ def _read(split: _Split) -> Iterator[pa.RecordBatch]:
 
 
 def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterator[pa.RecordBatch]:
-    deleted, schema = _deleted_rows(file), pa.schema(map(_plain, fields))
+    deleted = _deleted_rows(file)
+    schema = pa.schema(map(_plain, fields))
     with _open(file.url) as stream:
         source = pq.ParquetFile(stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
-        footer, stored = source.metadata, list(source.schema_arrow)
+        footer = source.metadata
+        stored = list(source.schema_arrow)
         if file.records not in (0, footer.num_rows):
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
         found = [None if field.name in file.constants else _find(field, stored) for field in fields]
@@ -185,7 +195,8 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterato
 
 def _batches(source: pq.ParquetFile, columns: list[str], split: _Split) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
-    groups, calendar = source.metadata.num_row_groups, ParquetCalendar(source)
+    groups = source.metadata.num_row_groups
+    calendar = ParquetCalendar(source)
     starts = [0, *accumulate(source.metadata.row_group(group).num_rows for group in range(groups))]
     if split.cuts_groups and groups < split.shards:
         first, end = (starts[-1] * shard // split.shards for shard in (split.shard, split.shard + 1))
@@ -241,9 +252,12 @@ def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
 
 def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
     """Return the index of a table's field among the fields of a file, or None if it was added after the file."""
-    ids, names = [field_id(one) for one in stored], json.loads(field.metadata[_NAMES])
+    ids = [field_id(one) for one in stored]
+    names = json.loads(field.metadata[_NAMES])
     if field_id(field) and any(ids):
-        return ids.index(field_id(field)) if field_id(field) in ids else None
+        if field_id(field) in ids:
+            return ids.index(field_id(field))
+        return None
     if names is None:
         raise ValueError("it has no field ids, and the table does not map its column names")
     for spell in (str, str.lower):
@@ -255,11 +269,15 @@ def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
 
 def _conform(array: pa.Array, field: pa.Field) -> pa.Array:
     """Convert a file's column to the table's type. Raises ValueError or ArrowException if that would alter a value."""
-    kind, inner, found = _plain(field).type, children(field.type), array.type
+    kind = _plain(field).type
+    inner = children(field.type)
+    found = array.type
     if pa.types.is_null(found):
         return pa.nulls(len(array), kind)
     if not inner:
-        return array if found == kind else array.cast(kind)
+        if found == kind:
+            return array
+        return array.cast(kind)
     if pa.types.is_struct(kind) and pa.types.is_struct(found):
         numbers = [_find(child, children(found)) for child in inner]
         columns = [

@@ -62,7 +62,9 @@ def with_only_ids(schema: pa.Schema) -> pa.Schema:
     """Return a library's schema with plain types, and without any metadata other than field ids."""
 
     def change(field: pa.Field) -> pa.Field:
-        return field.with_metadata({FIELD_ID: number}) if (number := field_id(field)) else field.remove_metadata()
+        if number := field_id(field):
+            return field.with_metadata({FIELD_ID: number})
+        return field.remove_metadata()
 
     return pa.schema([rebuild(field, change) for field in schema])
 
@@ -86,10 +88,14 @@ def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
     if pa.types.is_decimal(given) and given.precision <= _DIGITS_MAX:
         return pa.decimal128(given.precision, given.scale)
     if format == "delta":
-        return pa.binary() if pa.types.is_fixed_size_binary(given) else given
+        if pa.types.is_fixed_size_binary(given):
+            return pa.binary()
+        return given
     if pa.types.is_time(given):
         return pa.time64("us")
-    return pa.int32() if given in (pa.int8(), pa.int16()) else given
+    if given in (pa.int8(), pa.int16()):
+        return pa.int32()
+    return given
 
 
 def _numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
@@ -129,11 +135,13 @@ def _is_storable(given: pa.DataType, format: str) -> bool:
 
 def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
     """Return why files with the fields `written` do not belong in a table, or "". They may lack nullable fields."""
-    own, known = {field.name: field for field in written}, {field.name for field in table}
+    own = {field.name: field for field in written}
+    known = {field.name for field in table}
     if extra := [name for name in own if name not in known]:
         return f"it has no column {prefix + extra[0]!r}"
     for field in table:
-        path, ours = prefix + field.name, own.get(field.name)
+        path = prefix + field.name
+        ours = own.get(field.name)
         if not field.nullable and (ours is None or ours.nullable):
             return f"its column {path!r} must not be null"
         if ours is None:

@@ -42,7 +42,9 @@ class Address(msgspec.Struct, frozen=True, omit_defaults=True):
     def catalog_file(self) -> str:
         """The path of a SQLite catalog, or ""."""
         uri = self.catalog.get("uri", "")
-        return uri.partition(":///")[2].partition("?")[0] if uri.startswith("sqlite") else ""
+        if not uri.startswith("sqlite"):
+            return ""
+        return uri.partition(":///")[2].partition("?")[0]
 
 
 class PartitionField(msgspec.Struct, frozen=True):
@@ -52,12 +54,16 @@ class PartitionField(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name of the field in a new table."""
-        return self.column if self.transform == "identity" else f"{self.column}_{self.transform.partition('[')[0]}"
+        if self.transform == "identity":
+            return self.column
+        return f"{self.column}_{self.transform.partition('[')[0]}"
 
     def __str__(self) -> str:
         """Return the spelling of `partition_by`."""
         name, _, argument = self.transform.rstrip("]").partition("[")
-        return self.column if name == "identity" else f"{name}({argument + ', ' if argument else ''}{self.column})"
+        if name == "identity":
+            return self.column
+        return f"{name}({argument + ', ' if argument else ''}{self.column})"
 
 
 class Layout(msgspec.Struct, frozen=True):

@@ -40,8 +40,12 @@ _SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp
 
 def plan_layout(target: Target, declared: pa.Schema | None) -> Target:
     """Complete a target that has the user's partitioning and an existing table's layout. Raises SpecError."""
-    address, layout = target.address, target.layout
-    stored = None if declared is None else new_table_schema(declared, address.kind)
+    address = target.address
+    layout = target.layout
+    if declared is None:
+        stored = None
+    else:
+        stored = new_table_schema(declared, address.kind)
     if layout is None and stored is not None:
         layout = _new_layout(stored, target)
     elif layout is not None:
@@ -56,9 +60,13 @@ def plan_layout(target: Target, declared: pa.Schema | None) -> Target:
             check_partition_names(str(address), [field.column for field in layout.partition])
     partition = layout.partition if layout else target.partition
     if target.mode == "overwrite_partitions" and not partition:
-        state = "has no partitions" if target.layout else "does not exist, and partition_by is empty"
+        state = "does not exist, and partition_by is empty"
+        if target.layout:
+            state = "has no partitions"
         raise SpecError(f"mode: found overwrite_partitions, but {address} {state}; allowed: overwrite")
-    return Target(address, target.mode, partition, layout, target.read_version)
+    return Target(
+        address=address, mode=target.mode, partition=partition, layout=layout, read_version=target.read_version
+    )
 
 
 def _without_ids(schema: pa.Schema) -> list[pa.Field]:
@@ -75,7 +83,8 @@ def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> 
     for field in partition:
         if field.column not in schema.names:
             return f"partition_by has {field}, but there is no column {field.column!r}"
-        kind, sources = schema.field(field.column).type, _SOURCES[field.transform.partition("[")[0]]
+        kind = schema.field(field.column).type
+        sources = _SOURCES[field.transform.partition("[")[0]]
         if not any(getattr(pa.types, f"is_{source}")(kind) for source in (*sources, "null")):
             return f"partitioning by {field} needs {' or '.join(_SHOWN[one] for one in sources)}, but found {kind}"
     return ""
@@ -131,18 +140,25 @@ def _transformed(column: pa.Array, transform: str) -> pa.Array:
     kind = column.type
     source: Any = types.StringType() if pa.types.is_string(column.type) else types.LongType()
     if pa.types.is_timestamp(kind):
-        source, column = types.TimestampType(), column.view(pa.int64())
+        source = types.TimestampType()
+        column = column.view(pa.int64())
     elif pa.types.is_date32(kind):
-        source, column = types.DateType(), column.view(pa.int32())
+        source = types.DateType()
+        column = column.view(pa.int32())
     elif pa.types.is_binary(kind):
         source = types.BinaryType()
-    function, encoded = transforms.parse_transform(transform).transform(source), column.dictionary_encode()
+    function = transforms.parse_transform(transform).transform(source)
+    encoded = column.dictionary_encode()
     values = pa.array(list(map(function, encoded.dictionary.to_pylist())), _result_type(kind, transform))
     return values.take(encoded.indices)
 
 
 def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
-    return source if re.match("identity|truncate", transform) else pa.date32() if transform == "day" else pa.int32()
+    if re.match("identity|truncate", transform):
+        return source
+    if transform == "day":
+        return pa.date32()
+    return pa.int32()
 
 
 # --- in the publisher ------------------------------------------------------------------------------------------------
@@ -161,18 +177,24 @@ def written_layout(target: Target, schemas: Iterable[str]) -> Layout:
 
 def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: int, records: int) -> DataFile:
     """Describe a data file for a commit. Raises CorruptData unless it is what its attempt reported, or OSError."""
-    url, schema = f"{location}/{path}", layout.schema
+    url = f"{location}/{path}"
+    schema = layout.schema
     try:
         with io.BufferedReader(open_input(url)) as stream:  # type: ignore[type-var]
             found = stream.seek(0, io.SEEK_END)
-            footer = pq.read_metadata(stream) if found == size else None
+            footer = None
+            if found == size:
+                footer = pq.read_metadata(stream)
     except (FileNotFoundError, pa.ArrowInvalid) as error:
         raise CorruptData(f"{shown_url(url)} is missing or damaged; was the table vacuumed?", url=url) from error
     if footer is None or footer.num_rows != records:
         raise CorruptData(
             f"{shown_url(url)} is not the file of {size} bytes and {records} rows that was written", url=url
         )
-    omitted = [field.column for field in layout.partition] if kind == "delta" else []
+    if kind == "delta":
+        omitted = [field.column for field in layout.partition]
+    else:
+        omitted = []
     expected = [field for field in schema if field.name not in omitted]
     if reason := mismatch(list(footer.schema.to_arrow_schema()), expected):
         raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
@@ -186,4 +208,6 @@ def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: 
 def _parsed(text: str | None, kind: pa.DataType) -> Any:
     if text is None or pa.types.is_string(kind):
         return text
-    return date.fromisoformat(text) if pa.types.is_date32(kind) else int(text)
+    if pa.types.is_date32(kind):
+        return date.fromisoformat(text)
+    return int(text)

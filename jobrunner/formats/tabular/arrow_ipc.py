@@ -25,7 +25,8 @@ from jobrunner.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFo
 from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
 
-_FILE_MAGIC, _STREAM_MAGIC = b"ARROW1", b"\xff\xff\xff\xff"
+_FILE_MAGIC = b"ARROW1"
+_STREAM_MAGIC = b"\xff\xff\xff\xff"
 _END_OF_STREAM = _STREAM_MAGIC + bytes(4)
 _BATCHES_SLOT = 10  # The offset of `recordBatches` in the vtable of the footer. See File.fbs in the specification.
 _BLOCK = struct.Struct("<qi4xq")  # A batch's offset, and the sizes of its metadata and body.
@@ -73,7 +74,9 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
             raise SpecError(f"Arrow: found a schema with a dictionary type, allowed: {allowed}")
 
     def row_reading_hint(self, parts: str) -> str:
-        return f"polars.scan_ipc('{parts}', hive_partitioning=True)" if self.partition_by else self.reading_hint(parts)
+        if self.partition_by:
+            return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
+        return self.reading_hint(parts)
 
     def dataset_format(self, types: list[Any]) -> Any:
         return "ipc"

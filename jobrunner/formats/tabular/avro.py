@@ -41,7 +41,8 @@ _INTEGERS = {"uint": int, "bigint": int}  # The column types that are stored as 
 _STREAM_CODECS = {"bzip2": "bz2", "xz": "xz", "zstandard": "zstd"}
 _CODECS = ("null", "deflate", "snappy", *_STREAM_CODECS)
 _CORRUPT = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
-_EPOCH, _LOCAL_EPOCH = datetime(1970, 1, 1, tzinfo=UTC), datetime(1970, 1, 1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_LOCAL_EPOCH = datetime(1970, 1, 1)
 _CONVERTED = "jobrunner"  # A logical type whose schema holds the function that converts its values, under this name.
 
 Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and logical type. None keeps the value.
@@ -101,7 +102,9 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
             raise SpecError(f"output_format: {error}") from None
 
     def row_reading_hint(self, parts: str) -> str:
-        return "" if self.partition_by else self.reading_hint(parts)
+        if self.partition_by:
+            return ""
+        return self.reading_hint(parts)
 
     def reading_hint(self, parts: str) -> str:
         return f"spark.read.format('avro').load('{parts}')"
@@ -116,7 +119,9 @@ class AvroReader(RecordReader):
     """A reader of one list of records per block. `position` refers to the current block."""
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Avro) -> None:
-        self._stream, self._range, self._options = stream, byte_range, options
+        self._stream = stream
+        self._range = byte_range
+        self._options = options
         self._offset = 0
 
     def position(self, record: int) -> RecordPosition:
@@ -139,7 +144,8 @@ class AvroReader(RecordReader):
         if file.read(len(MAGIC)) != MAGIC:
             raise self._bad("not an Avro file")
         metadata: Any = schemaless_reader(file, {"type": "map", "values": "bytes"})
-        marker, codec = _read_bytes(file, _MARKER_BYTES), metadata.get("avro.codec", b"null").decode()
+        marker = _read_bytes(file, _MARKER_BYTES)
+        codec = metadata.get("avro.codec", b"null").decode()
         if codec not in _CODECS:
             raise self._bad(f"is compressed by {codec}, allowed: {', '.join(_CODECS)}")
         decoder = _Decoder(metadata, self._range, self._options)
@@ -147,7 +153,8 @@ class AvroReader(RecordReader):
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
         self._offset = file.seek(self._range.file.bytes if first is None else first + _MARKER_BYTES)
         while self._offset - _MARKER_BYTES < end and self._offset < self._range.file.bytes:
-            count, size = _read_long(file), _read_long(file)
+            count = _read_long(file)
+            size = _read_long(file)
             if count < 0 or not 0 <= size <= self._range.file.bytes - file.tell():
                 raise EOFError(f"a block of {count} records and {size} bytes does not fit in the file")
             data = file.read(size)
@@ -168,7 +175,9 @@ class AvroReader(RecordReader):
             if crc32(records, 0) != int.from_bytes(data[-4:], "big"):
                 raise ValueError("the checksum of a block does not match")
             return records
-        return zlib.decompress(data, -zlib.MAX_WBITS) if codec == "deflate" else data
+        if codec == "deflate":
+            return zlib.decompress(data, -zlib.MAX_WBITS)
+        return data
 
     def _bad(self, why: str) -> BadInput:
         url = self._range.file.url
@@ -183,9 +192,13 @@ class _Decoder:
 
         for kind in ("int", "long", "fixed"):
             fastavro.read.LOGICAL_READERS[f"{kind}-{_CONVERTED}"] = _convert
-        self._url, self._context = byte_range.file.url, byte_range.context
+        self._url = byte_range.file.url
+        self._context = byte_range.context
         self._schema = json.loads(metadata["avro.schema"])
-        fields = self._schema.get("fields", []) if isinstance(self._schema, dict) else []
+        if isinstance(self._schema, dict):
+            fields = self._schema.get("fields", [])
+        else:
+            fields = []
         variants: set[str] = set()
         undecoded = {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
         self._columns = options.select(byte_range.file, [field["name"] for field in fields], undecoded)
@@ -273,7 +286,8 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
         return [_rewritten(branch, converters, named=named) for branch in schema]
     if not isinstance(schema, dict):
         return schema
-    converters = named if named and "name" in schema else converters
+    if named and "name" in schema:
+        converters = named
     # Older writers accepted invalid defaults, and reading needs none.
     result = {key: value for key, value in schema.items() if key != "default"}
     for key in {"type", "items", "values"} & schema.keys():
@@ -349,7 +363,8 @@ def _read_long(file: BinaryIO) -> int:
 
 def _encode_long(value: int) -> bytes:
     """Encode an integer that is not negative."""
-    value, data = value << 1, bytearray()
+    value = value << 1
+    data = bytearray()
     while value >= 0x80:
         data.append(value & 0x7F | 0x80)
         value >>= 7

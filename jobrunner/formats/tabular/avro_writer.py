@@ -73,7 +73,9 @@ class _Types:
         self._numbers = count()  # Records need unique names.
 
     def record(self, fields: list[pa.Field], path: str) -> tuple[Any, Convert]:
-        name, converted, converters = f"Record{next(self._numbers) or ''}", [], dict[str, Any]()
+        name = f"Record{next(self._numbers) or ''}"
+        converted = []
+        converters = dict[str, Any]()
         for field in fields:
             below = f"{path}.{field.name}" if path else field.name
             if not _NAME.fullmatch(field.name):
@@ -90,7 +92,8 @@ class _Types:
     def _field(self, field: pa.Field, path: str) -> tuple[Any, Convert]:
         """Like the other methods, but the result allows None if the field does."""
         kind, convert = self._type(field.type, path)
-        kind = ["null", kind] if field.nullable and kind != "null" else kind
+        if field.nullable and kind != "null":
+            kind = ["null", kind]
         return kind, convert and (lambda value: None if value is None else convert(value))
 
     def _type(self, kind: pa.DataType, path: str) -> tuple[Any, Convert]:
@@ -111,7 +114,9 @@ class _Types:
             return "float", float
         if scalar := _scalar_type(kind):
             return scalar, None
-        fix = ": use its total_seconds()" if types.is_duration(kind) else ""
+        fix = ""
+        if types.is_duration(kind):
+            fix = ": use its total_seconds()"
         raise BadOutput(f"field {path!r}: Avro has no type for {'a timedelta' if fix else kind}{fix}")
 
 
@@ -124,11 +129,16 @@ def _scalar_type(kind: pa.DataType) -> Any:
         return {"type": "int", "logicalType": "date"}
     if pa.types.is_time(kind):
         return {"type": "long", "logicalType": "time-micros"}
-    return "bytes" if pa.types.is_fixed_size_binary(kind) else _PRIMITIVES.get(str(kind))
+    if pa.types.is_fixed_size_binary(kind):
+        return "bytes"
+    return _PRIMITIVES.get(str(kind))
 
 
 def _dict_of(pairs: list[tuple[str, Any]], convert: Convert, path: str) -> dict[str, Any]:
-    result = {key: convert(value) for key, value in pairs} if convert else dict(pairs)
+    if convert:
+        result = {key: convert(value) for key, value in pairs}
+    else:
+        result = dict(pairs)
     if len(result) < len(pairs):
         raise BadOutput(f"field {path!r}: a map has a key twice, which Avro cannot store")
     return result

@@ -85,7 +85,9 @@ class ColumnFormat(SeekingFormat):
     def _has_seam(self, file: InputFile) -> bool:
         """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
         with open_input(file.url) as stream:
-            end = file.bytes - len(self.seam) - 1 if self.seam else 0
+            end = 0
+            if self.seam:
+                end = file.bytes - len(self.seam) - 1
             return find_marker(stream, self.seam, start=0, end=end) is not None
 
     def select(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> list[str] | None:
@@ -100,7 +102,9 @@ class ColumnFormat(SeekingFormat):
         if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
             message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
             raise BadInput(message, url=file.url, offset=0)
-        return [name for name in self.columns if name in names] if self.columns else None
+        if not self.columns:
+            return None
+        return [name for name in self.columns if name in names]
 
     def time_help(self) -> str:
         """Return the advice for a time that Python cannot represent."""
@@ -116,7 +120,9 @@ class ColumnarReader(RecordReader):
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat) -> None:
         self.file, self.url = byte_range.file, byte_range.file.url
-        self._stream, self._range, self._options = stream, byte_range, options
+        self._stream = stream
+        self._range = byte_range
+        self._options = options
         self._drops = options.nanoseconds == "drop"
         self._offset = byte_range.start
 
@@ -158,7 +164,10 @@ class ColumnarReader(RecordReader):
         except NoRows as error:
             name = type(self._options).__name__
             choices = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
-            help = choices if error.fields["is_duplicate"] else self._options.time_help()
+            if error.fields["is_duplicate"]:
+                help = choices
+            else:
+                help = self._options.time_help()
             raise self._bad(f"{error}; {help}") from error
 
     def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -194,7 +203,9 @@ def has_variant(field: pa.Field) -> bool:
 def stored_numbers(array: pa.Array, dtype: Any) -> Any:
     """Return the numbers of unsliced dates or timestamps as an int64 numpy array, with 0 for nulls."""
     numbers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
-    return numbers * arrow.numbers_of(array.is_valid()) if array.null_count else numbers
+    if array.null_count:
+        return numbers * arrow.numbers_of(array.is_valid())
+    return numbers
 
 
 def with_numbers(array: pa.Array, numbers: Any, kind: pa.DataType) -> pa.Array:

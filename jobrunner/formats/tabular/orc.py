@@ -109,12 +109,16 @@ class OrcReader(ColumnarReader):
         schema = source.schema
         by_pyorc = {at for at, kind in columns.items() if values.needs_pyorc(kind)}
         by_pyarrow = sorted(columns.keys() - by_pyorc)
-        readers = {at: _PyorcColumn(self._stream, number, at, schema.field(at).type, values) for at in by_pyorc}
+        readers = {
+            at: _PyorcColumn(file=self._stream, stripe=number, column=at, kind=schema.field(at).type, values=values)
+            for at in by_pyorc
+        }
         names = [schema.field(at).name for at in by_pyarrow]
         for batch in source.iter_batches(rows, [number], None if len(names) == len(schema) else names):
             if batch.schema.names != names:
                 raise self._bad(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
-            stored, restored = dict(zip(by_pyarrow, batch.columns, strict=True)), []
+            stored = dict(zip(by_pyarrow, batch.columns, strict=True))
+            restored = []
             for at, kind in columns.items():
                 try:
                     restored.append(values.restore(stored[at] if at in stored else readers[at].read(len(batch)), kind))
@@ -127,7 +131,9 @@ class _PyorcColumn:
     """One column of a stripe, read by pyorc with the types that pyarrow would give, but in microseconds."""
 
     def __init__(self, file: BinaryIO, stripe: int, column: int, kind: pa.DataType, values: _Values) -> None:
-        self._arguments, self._type, self._values = (file, stripe, column), arrow.in_microseconds(kind), values
+        self._arguments = (file, stripe, column)
+        self._type = arrow.in_microseconds(kind)
+        self._values = values
         self._stripe: Any = None
 
     def read(self, rows: int) -> pa.Array:
@@ -163,7 +169,9 @@ class _Values:
     """
 
     def __init__(self, footer: OrcFooter, zone: str, options: Orc) -> None:
-        self._footer, self._zone, self._options = footer, zone, options
+        self._footer = footer
+        self._zone = zone
+        self._options = options
         self._is_local = bool(zone) and zone not in UTC_NAMES
 
     def needs_pyorc(self, column: OrcType) -> bool:
@@ -218,9 +226,10 @@ class _Values:
         if pa.types.is_map(array.type):
             stored = [array.keys, array.items]
         else:
-            stored = (
-                [array.values] if pa.types.is_list(array.type) else list(map(array.field, range(len(kind.children))))
-            )
+            if pa.types.is_list(array.type):
+                stored = [array.values]
+            else:
+                stored = list(map(array.field, range(len(kind.children))))
         kinds = kind.children
         if pa.types.is_union(array.type):  # Their statistics include the unused values of other branches.
             kinds = tuple(msgspec.structs.replace(child, bounds=None) for child in kinds)
@@ -243,7 +252,8 @@ class _Values:
         is_instant = self._is_instant(kind)
         if self._options.uncertain_times == "fail" and array.null_count < len(array):
             self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
-        numbers = from_julian(numbers, per_day=DAY_US) if self._footer.is_julian else numbers
+        if self._footer.is_julian:
+            numbers = from_julian(numbers, per_day=DAY_US)
         return with_numbers(array, numbers, pa.timestamp("us", "UTC" if is_instant else None))
 
     def _check_certain(self, numbers: Any, *, has_zone: bool, is_instant: bool) -> None:

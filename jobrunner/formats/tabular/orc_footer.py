@@ -24,7 +24,9 @@ _CODECS: dict[int, Callable[[bytes, int], bytes]] = {
     5: lambda data, _: compression.DecompressedFile(io.BytesIO(data), "ORC footer", "zstd").read(),
 }
 _OTHER_CODECS = {3: "LZO", 6: "Brotli"}
-_JAVA_WRITER, _UNKNOWN_CALENDAR, _JULIAN_CALENDAR = 0, 0, 1
+_JAVA_WRITER = 0
+_UNKNOWN_CALENDAR = 0
+_JULIAN_CALENDAR = 1
 _POSTSCRIPT_BYTES_MAX = 256
 
 
@@ -76,7 +78,8 @@ class OrcFooter:
         postscript = _Message(tail[-1 - tail[-1] : -1])
         if postscript.get(8000, b"ORC") != b"ORC" or not 0 < postscript.get(1) < size - tail[-1]:
             raise ValueError("the footer is missing")
-        self._codec, self._block_bytes = postscript.get(2), postscript.get(3, 1 << 18)
+        self._codec = postscript.get(2)
+        self._block_bytes = postscript.get(3, 1 << 18)
         if self._codec and self._codec not in _CODECS:
             raise NotImplementedError(f"{_OTHER_CODECS.get(self._codec, 'its')} compression is not supported")
         footer = self._message(size - 1 - tail[-1] - postscript.get(1), postscript.get(1))
@@ -96,12 +99,15 @@ class OrcFooter:
 
     def _message(self, offset: int, size: int) -> "_Message":
         self._file.seek(offset)
-        data, chunks, at = self._file.read(size), [], 0
+        data = self._file.read(size)
+        chunks = []
+        at = 0
         if not self._codec:
             return _Message(data)
         while at < len(data):
             length, is_stored = divmod(int.from_bytes(data[at : at + 3], "little"), 2)
-            chunk, at = data[at + 3 : at + 3 + length], at + 3 + length
+            chunk = data[at + 3 : at + 3 + length]
+            at = at + 3 + length
             try:
                 chunks.append(chunk if is_stored else _CODECS[self._codec](chunk, self._block_bytes))
             except (zlib.error, compression.BadCompression) as error:
@@ -110,7 +116,8 @@ class OrcFooter:
 
 
 def _type(number: int, types: "list[_Message]", statistics: "list[_Message]") -> OrcType:
-    message, bounds = types[number], None
+    message = types[number]
+    bounds = None
     children = [child for some in message.fields[2] for child in ([some] if type(some) is int else _varints(some))]
     if any(child <= number for child in children):
         raise ValueError("a type contains itself")
@@ -155,7 +162,9 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
     """Return the integer at an offset, and the offset after it."""
     value = shift = 0
     while data[at] & 0x80:
-        value, shift, at = value | (data[at] & 0x7F) << shift, shift + 7, at + 1
+        value = value | (data[at] & 0x7F) << shift
+        shift = shift + 7
+        at = at + 1
     return value | data[at] << shift, at + 1
 
 

@@ -168,7 +168,10 @@ def _numbers(table: Any) -> Iterator[Any]:
     """Yield the leaf values of a table's only column as an int64 array."""
     column = table.column(0).combine_chunks()
     while pa.types.is_nested(column.type):
-        column = column.flatten()[0] if pa.types.is_struct(column.type) else column.flatten()
+        if pa.types.is_struct(column.type):
+            column = column.flatten()[0]
+        else:
+            column = column.flatten()
     yield column.drop_null().view(pa.int64()).to_numpy()
 
 

@@ -51,13 +51,15 @@ class ParquetCalendar:
             children = [self._restore(array.field(at), (*path, field.name)) for at, field in enumerate(kind)]
             mask = array.is_null() if array.null_count else None  # pyarrow 17 aborts if a map's entries have a mask.
             return pa.StructArray.from_arrays(children, fields=list(kind), mask=mask)
-        array = pa.concat_arrays([array]) if array.offset else array
+        if array.offset:
+            array = pa.concat_arrays([array])
         if kind.num_fields:  # A list, or the list of entries that is a map.
             values = self._restore(array.values, (*path, kind.field(0).name))
             return pa.Array.from_buffers(kind, len(array), array.buffers()[: kind.num_buffers], children=[values])
         if pa.types.is_date32(kind):
             return with_numbers(array, from_julian(stored_numbers(array, np.int32)).astype(np.int32), kind)
-        numbers, per_day = stored_numbers(array, np.int64), _TICKS_PER_DAY[getattr(kind, "unit", "ms")]
+        numbers = stored_numbers(array, np.int64)
+        per_day = _TICKS_PER_DAY[getattr(kind, "unit", "ms")]
         if self._zone not in UTC_NAMES and numbers.min() < ZONE_RULES_START_US // DAY_US * per_day:
             raise UncertainTime(
                 f"column {path[0]}: has a timestamp before 1900, when Java's rules for {self._zone} differ from "
@@ -72,7 +74,10 @@ def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:
     is_spark_2 = version.startswith(b"2.")
     if not version and b"org.apache.spark.sql.parquet.row.metadata" in metadata:  # Spark before 2.4.1 records none.
         is_spark_2 = bool(re.match(r"parquet-mr version 1\.(\d|10)\.", created_by))
-    types = {"DATE"} if metadata.get(b"writer.date.proleptic") == b"false" else set()
+    if metadata.get(b"writer.date.proleptic") == b"false":
+        types = {"DATE"}
+    else:
+        types = set()
     if is_spark_2 or b"org.apache.spark.legacyDateTime" in metadata:
         types |= {"DATE", "TIMESTAMP"}
     if is_spark_2 or version.startswith(b"3.0.") or b"org.apache.spark.legacyINT96" in metadata:
@@ -85,7 +90,9 @@ def _stored_type(leaf: Any) -> str:
         return "INT96"
     logical = leaf.logical_type
     is_local = logical.type == "TIMESTAMP" and not json.loads(logical.to_json())["isAdjustedToUTC"]
-    return "TIMESTAMP_NTZ" if is_local else str(logical.type)
+    if is_local:
+        return "TIMESTAMP_NTZ"
+    return str(logical.type)
 
 
 def _leaf_paths(fields: list[pa.Field], path: _Path = ()) -> Iterator[_Path]:

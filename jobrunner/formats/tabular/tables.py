@@ -111,7 +111,8 @@ class TableWriter(ChunkedWriter):
         self._pairs: tuple[list[Any], list[Any]] = [], []
         self._array_bytes = 0  # Estimated size of the numpy arrays in `_pairs`.
         workspace = getattr(stream, "workspace", None) or Workspace()
-        self._spool, self._progress = Spool(workspace), workspace.progress
+        self._spool = Spool(workspace)
+        self._progress = workspace.progress
         self._spooled: list[tuple[Types, int]] = []  # With positions in the spool.
         self._held: list[tuple[Types, Any]] = []  # With tables, which follow those in the spool.
         self._held_bytes = 0
@@ -151,7 +152,9 @@ class TableWriter(ChunkedWriter):
         return FileStats(schema=encode_schema(self._types))
 
     def _flush(self) -> None:
-        pairs, self._pairs, self._array_bytes = self._pairs, ([], []), 0
+        pairs = self._pairs
+        self._pairs = ([], [])
+        self._array_bytes = 0
         if pairs[0]:
             types = self._merged([_type_of(values, name, pairs[0]) for values, name in zip(pairs, _NAMES, strict=True)])
             self._write(types, *_columns(pairs, types))
@@ -163,7 +166,8 @@ class TableWriter(ChunkedWriter):
         self._held_bytes += max(table.nbytes, _TABLE_BYTES)
         if self._held_bytes >= _HELD_BYTES:
             self._spooled += [(kinds, self._spool.add(held)) for kinds, held in self._held]
-            self._held, self._held_bytes = [], 0
+            self._held = []
+            self._held_bytes = 0
 
     def _merged(self, types: Types) -> Types:
         """Return the current types widened to include `types`. Raises BadOutput if they are incompatible."""
@@ -228,7 +232,10 @@ def _column(values: list[Any], kind: ColumnType, name: str, keys: Any) -> Any:
         return value_types.to_column(values, kind)
     except value_types.NoColumn as error:
         wrong = _first_bad(values, name, keys, lambda value: value_types.to_column([value], kind))
-        shown = kind if isinstance(kind, str) else value_types.arrow_type(kind)
+        if isinstance(kind, str):
+            shown = kind
+        else:
+            shown = value_types.arrow_type(kind)
         raise BadOutput(f"{wrong} is not a value of type {shown}: {error}") from error
 
 
@@ -240,6 +247,9 @@ def _first_bad(values: list[Any], name: str, keys: Any, check: Callable[[Any], o
         except (value_types.NoColumn, RecursionError):
             if name == "key":
                 return f"column key: {value!r:.200}"
-            key = keys[row] if isinstance(keys, list) else keys[row].as_py()
+            if isinstance(keys, list):
+                key = keys[row]
+            else:
+                key = keys[row].as_py()
             return f"column {name}, key {key!r:.200}: {value!r:.200}"
     return f"column {name}: one of these values"

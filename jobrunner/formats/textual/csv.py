@@ -111,7 +111,9 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
 
     @property
     def has_header(self) -> bool:
-        return not self.columns if self.header is None else self.header
+        if self.header is None:
+            return not self.columns
+        return self.header
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -167,7 +169,9 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
         refuse_input_options(self, "delimiter", "header")
 
     def rows_required(self) -> str:
-        return "a header needs rows" if self.header else super().rows_required()
+        if self.header:
+            return "a header needs rows"
+        return super().rows_required()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return CsvRowWriter(stream, schema.names if self.header is not False else [], self.delimiter)
@@ -240,7 +244,9 @@ class _CsvReaderBase(LineReader):
         """Return the position of a row. This reparses the block, so use it only for error reports."""
         lines = _LINE.findall(self._data)
         rows = csv.reader(io.StringIO(self._text.keep(self._data)[0], newline=""), **self._dialect())
-        keeps_blank, begins, left = len(self._columns()) == 1, 0, self._progress.skipped + record
+        keeps_blank = len(self._columns()) == 1
+        begins = 0
+        left = self._progress.skipped + record
         try:
             for row in rows:
                 if row or keeps_blank:
@@ -254,7 +260,9 @@ class _CsvReaderBase(LineReader):
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
-        self._started, self._is_last, self._has_torn_row = start, False, False
+        self._started = start
+        self._is_last = False
+        self._has_torn_row = False
         self._progress = _Progress(is_header_due=start == 0 and self.options.has_header)
         held: list[bytes] = []
         held_bytes = wanted = 0
@@ -284,7 +292,8 @@ class _CsvReaderBase(LineReader):
         if is_simple and not self._progress.is_header_due and _is_clean(data, options):
             return
         reporting = self._counters, self.skip_record
-        self._counters, self.skip_record = {}, self.skip_record and (lambda *_: None)
+        self._counters = {}
+        self.skip_record = self.skip_record and (lambda *_: None)
 
         def parse(block: bytes) -> Iterable[Any]:
             return self._fields(self._decode_text(block))
@@ -301,7 +310,10 @@ class _CsvReaderBase(LineReader):
             return self.options.columns
         if self._names is None:
             row = self._first_row()
-            names = tuple(row) if self.options.has_header else tuple(f"f{number}" for number in range(len(row)))
+            if self.options.has_header:
+                names = tuple(row)
+            else:
+                names = tuple(f"f{number}" for number in range(len(row)))
             if len(set(names)) < len(names):
                 raise BadInput(f"{self.url}: the header has duplicate column names", url=self.url, offset=0)
             self._refuse_misspelt_types(names)
@@ -344,7 +356,9 @@ class _CsvReaderBase(LineReader):
 
     def _fields(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into the fields of each column, or into nothing if it has no rows. Raises BadInput."""
-        options, width, progress = self.options, len(self._columns()), self._progress
+        options = self.options
+        width = len(self._columns())
+        progress = self._progress
         progress.skipped = 0
         if self._has_torn_row and not self._lines_are_rows():
             raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
@@ -352,19 +366,26 @@ class _CsvReaderBase(LineReader):
         if is_quoted or (columns := _split_columns(text, options.delimiter, width)) is None:
             return list(zip(*self._rows(text), strict=True))
         if progress.is_header_due:
-            progress.skipped, progress.is_header_due = 1, False
+            progress.skipped = 1
+            progress.is_header_due = False
             return [column[1:] for column in columns] if len(columns[0]) > 1 else []
         return columns
 
     def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into rows with one field per column. Raises BadInput."""
-        rows, width, progress = self._split_rows(text), len(self._columns()), self._progress
+        rows = self._split_rows(text)
+        width = len(self._columns())
+        progress = self._progress
         if progress.is_header_due and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
-            progress.skipped, progress.is_header_due = header + 1 if width == 1 else 1, False
+            progress.skipped = header + 1 if width == 1 else 1
+            progress.is_header_due = False
             del rows[: header + 1]
         if not all(rows):
-            rows = [row or [""] for row in rows] if width == 1 else list(filter(None, rows))
+            if width == 1:
+                rows = [row or [""] for row in rows]
+            else:
+                rows = list(filter(None, rows))
         if set(map(len, rows)) - {width}:
             return [row if len(row) == width else self._fitted(number, row, width) for number, row in enumerate(rows)]
         return rows
@@ -405,15 +426,22 @@ class _CsvReaderBase(LineReader):
 
     def _count_records(self, rows: list[list[str]]) -> int:
         """Count rows, excluding the header and (unless there is only one column) blank lines."""
-        count = len(rows) if len(self._columns()) == 1 else sum(map(bool, rows))
-        return count - 1 if self._progress.is_header_due and count else count
+        if len(self._columns()) == 1:
+            count = len(rows)
+        else:
+            count = sum(map(bool, rows))
+        if self._progress.is_header_due and count:
+            return count - 1
+        return count
 
     def _lines_are_rows(self) -> bool:
         """Return True if every line has an even number of quotes, and no line terminator is quoted or escaped.
 
         In that case no row spans lines, so even a malformed row ends with its line.
         """
-        quote, escape, data = self.options.quote.encode(), self.options.escape.encode(), self._data
+        quote = self.options.quote.encode()
+        escape = self.options.escape.encode()
+        data = self._data
         if escape and escape in data:
             escaped = re.compile(re.escape(escape) + b"(.)", re.DOTALL)
             if {b"\r", b"\n"}.intersection(escaped.findall(data)):
@@ -486,7 +514,8 @@ class CsvReader(_CsvReaderBase):
     """A reader of lists of dicts. Values are strings, or numbers for the columns in `options.types`."""
 
     def _decode(self, data: bytes) -> list[Any]:
-        columns, names = list(self._fields(self._decode_text(data))), self._columns()
+        columns = list(self._fields(self._decode_text(data)))
+        names = self._columns()
         for name in self.options.types:
             if columns and name in names:
                 number = names.index(name)
@@ -498,7 +527,8 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
     """A reader of record batches. Columns are strings, or numbers if listed in `options.types`."""
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        data, names = self._valid(data), self._columns()
+        data = self._valid(data)
+        names = self._columns()
         columns = self._by_arrow(data, names)
         if columns is None:
             columns = list(map(arrow.text_column, self._fields(data.decode("utf-8", "surrogatepass"))))
@@ -511,7 +541,8 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
 
     def _by_arrow(self, data: bytes, names: Sequence[str]) -> list[Any] | None:
         """Parse string columns with Arrow. Return None if Arrow might disagree with `csv`."""
-        options, progress = self.options, self._progress
+        options = self.options
+        progress = self._progress
         if self._has_torn_row or (options.escape and options.escape.encode() in data) or not _is_clean(data, options):
             return None
         if progress.is_header_due and data[:1] in (b"\n", b"\r"):
@@ -536,7 +567,8 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             table = pa_csv.read_csv(pa.BufferReader(data), read, parse, convert)
         except pa.ArrowInvalid:  # A row has the wrong number of fields; `_rows` handles that.
             return None
-        progress.skipped, progress.is_header_due = int(progress.is_header_due), False
+        progress.skipped = int(progress.is_header_due)
+        progress.is_header_due = False
         return [column.combine_chunks() for column in table.columns]
 
 
@@ -547,7 +579,8 @@ def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | N
     text = text.removesuffix("\n")
     marked = text.replace("\n", f"{delimiter}\n{delimiter}")  # Each newline becomes a field of its own.
     newlines = (len(marked) - len(text)) // 2
-    fields, step = marked.split(delimiter), width + 1
+    fields = marked.split(delimiter)
+    step = width + 1
     if width < 2 or len(fields) != step * newlines + width or fields[width::step].count("\n") != newlines:
         return None
     return [fields[number::step] for number in range(width)]
@@ -589,11 +622,13 @@ def _is_clean(data: bytes, options: Csv) -> bool:
     quotes = np.flatnonzero(codes == ord(options.quote))
     if len(quotes) % 2:
         return False
-    opening, closing = quotes[0::2], quotes[1::2]
+    opening = quotes[0::2]
+    closing = quotes[1::2]
     ends = np.zeros(256, bool)
     ends[[10, 13, ord(options.delimiter)]] = True
     doubled = opening[1:] == closing[:-1] + 1
-    opens, closes = ends[codes[opening - 1]], ends[codes[closing + 1]]
+    opens = ends[codes[opening - 1]]
+    closes = ends[codes[closing + 1]]
     return bool(opens[0] and closes[-1] and (opens[1:] | doubled).all() and (closes[:-1] | doubled).all())
 
 
@@ -632,7 +667,9 @@ class CsvWriter(NotingWriter):
         if text is None:
             return ""
         is_plain = text and not any(special in text for special in (self._delimiter, '"', "\r", "\n"))
-        return text if is_plain else '"' + text.replace('"', '""') + '"'
+        if is_plain:
+            return text
+        return '"' + text.replace('"', '""') + '"'
 
 
 class CsvTexts(NotingTexts):
@@ -660,7 +697,8 @@ class CsvRowWriter(RowWriter):
     """A writer of text columns. As for pairs, an empty string is quoted to distinguish it from None."""
 
     def __init__(self, stream: BinaryIO, header: Sequence[str], delimiter: str) -> None:
-        self._stream, self._delimiter = stream, delimiter
+        self._stream = stream
+        self._delimiter = delimiter
         if header:
             self._write([arrow.text_column([name]) for name in header])
 
@@ -677,7 +715,8 @@ class CsvRowWriter(RowWriter):
         special = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
         if not special.true_count:
             return column
-        nothing, quote = arrow.text_scalar(""), arrow.text_scalar('"')
+        nothing = arrow.text_scalar("")
+        quote = arrow.text_scalar('"')
         quoted = pc.binary_join_element_wise(quote, pc.replace_substring(column, '"', '""'), quote, nothing)
         return pc.if_else(special, quoted, column)
 
@@ -692,11 +731,13 @@ def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[st
         quotes += held[-1].count('"')
         if quotes % 2:  # A quoted field continues in the next line.
             continue
-        line, held = "\n".join(held), []
+        line = "\n".join(held)
+        held = []
         if '"' not in line:
             yield [text or None for text in line.split(delimiter)]
             continue
-        fields, position = list[str | None](), 0
+        fields = list[str | None]()
+        position = 0
         while position <= len(line) and (found := field.match(line, position)):
             fields.append(found[2] or None if found[1] is None else found[1].replace('""', '"'))
             position = found.end() + 1
@@ -716,7 +757,9 @@ def _fields(value: Any) -> list[str | None]:
 
 
 def _field(value: Any) -> str:
-    return value.isoformat() if isinstance(value, date | time) else format_text(value)
+    if isinstance(value, date | time):
+        return value.isoformat()
+    return format_text(value)
 
 
 def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:

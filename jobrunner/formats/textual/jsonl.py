@@ -83,7 +83,9 @@ class JsonLines(PartitionedFormat, LineFormat, frozen=True):
         return map(value_types.restorer(types, value_types.FROM_JSON) or _same, rows)
 
     def row_reading_hint(self, parts: str) -> str:
-        return f"""duckdb.sql("from read_json('{parts}')")""" if self.partition_by else self.reading_hint(parts)
+        if self.partition_by:
+            return f"""duckdb.sql("from read_json('{parts}')")"""
+        return self.reading_hint(parts)
 
     def check_output_options(self) -> None:
         refuse_input_options(self)

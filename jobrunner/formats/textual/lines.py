@@ -111,8 +111,11 @@ class LineReader(RecordReader):
         """`encoding` overrides that of the context. Undecodable lines are counted in the context's counters."""
         context = byte_range.context
         self.url = byte_range.file.url
-        self._stream, self._range = stream, byte_range
-        self._errors, self._line_bytes_max, self._counters = context.errors, context.line_bytes_max, context.counters
+        self._stream = stream
+        self._range = byte_range
+        self._errors = context.errors
+        self._line_bytes_max = context.line_bytes_max
+        self._counters = context.counters
         self._encoding = encoding or context.encoding
         self._text: TextFile
         self._data = b""  # The block of complete lines being decoded.
@@ -147,7 +150,8 @@ class LineReader(RecordReader):
 
         `position` remains valid for everything yielded.
         """
-        progress, counters = copy(self._progress), dict(self._counters)
+        progress = copy(self._progress)
+        counters = dict(self._counters)
         try:
             decoded = iter(decode(data))
             first = next(decoded, None)  # A bad record raises here, before anything is yielded.
@@ -161,9 +165,11 @@ class LineReader(RecordReader):
                 return
             offset, middle = self._offset, ends[len(ends) // 2 - 1]
             for start, end in ((0, middle), (middle, len(data))):
-                self._data, self._offset = data[start:end], offset + start
+                self._data = data[start:end]
+                self._offset = offset + start
                 yield from self._skip_bad_records(self._data, decode)
-            self._data, self._offset = data, offset
+            self._data = data
+            self._offset = offset
             return
         if first is not None:
             yield first
@@ -183,7 +189,9 @@ class LineReader(RecordReader):
     def _record_ends(self, data: bytes) -> list[int]:
         """Return the end offset of each record in a block of complete lines."""
         ends = [match.end() for match in re.finditer(b"\n", data)]
-        return ends if data.endswith(b"\n") else [*ends, len(data)]
+        if data.endswith(b"\n"):
+            return ends
+        return [*ends, len(data)]
 
     def _read_range(self) -> Iterator[bytes]:
         for data in self._whole_lines(*self._open()):
@@ -207,14 +215,20 @@ class LineReader(RecordReader):
 
     def _open(self) -> tuple[BinaryIO, int, int, int]:
         """Return the text stream, its size, and the offset range in which its lines start. Raises BadInput."""
-        file, size, start, end = self._stream, self._range.file.bytes, self._range.start, self._range.end
+        file = self._stream
+        size = self._range.file.bytes
+        start = self._range.start
+        end = self._range.end
         if self._range.file.ranges:
             start, end = 0, size  # `_bounds` selects the lines.
         if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
             self._text = TextFile(file)
             return file, size, start, end
         known = start == 0 and size != UNSIZED
-        ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes())) if known else HEAD_BYTES
+        if known:
+            ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
+        else:
+            ahead_bytes = HEAD_BYTES
         self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
         if self._text.foreign:
             raise BadInput(f"{shown_url(self.url)}: found {self._text.foreign}", url=self.url, offset=0)
@@ -250,7 +264,8 @@ class LineReader(RecordReader):
                 block = b""
                 continue
             data = b"".join([*held, memoryview(block)[:cut]])  # The memoryview avoids a copy.
-            held, held_bytes = [block[cut:]], len(block) - cut
+            held = [block[cut:]]
+            held_bytes = len(block) - cut
             if data:
                 self._check_lines(data)
                 for part in self._cut_at_bounds(data, position - held_bytes - len(data)):
@@ -301,7 +316,9 @@ class LineReader(RecordReader):
         Never requests more than `left`, so a small file needs neither a large buffer nor an extra read to detect EOF.
         """
         size = min(self._block_bytes() - have, left)
-        return read_exactly(file, size) if size > 0 else b""
+        if size > 0:
+            return read_exactly(file, size)
+        return b""
 
     def _check_length(self, first: int, held_bytes: int) -> None:
         if held_bytes + first > self._line_bytes_max:
@@ -355,7 +372,9 @@ class LineReader(RecordReader):
             ) from error
         text, lines = self._text.keep(data)
         UNDECODABLE.count(self._counters, shown_url(self.url), lines)
-        return self._text.replace(data) if self._errors == "replace" else text
+        if self._errors == "replace":
+            return self._text.replace(data)
+        return text
 
 
 def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:

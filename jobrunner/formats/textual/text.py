@@ -136,7 +136,10 @@ class NotingWriter(ChunkedWriter):
         self._notes = notes
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
-        source, count, form, copy = map(as_pair, pairs), 0, self._form, object_reuse.copy_container
+        source = map(as_pair, pairs)
+        count = 0
+        form = self._form
+        copy = object_reuse.copy_container
         while some := [(form(key, value), key, copy(value)) for key, value in islice(source, CHUNK_PAIRS)]:
             forms, keys, values = zip(*some, strict=True)
             self._write_chunk(list(forms))
@@ -180,7 +183,9 @@ def recorded_types(part: StoredPart) -> list[Any]:
     if not part.types:
         raise part.unreadable("its manifest records no types; read it with arrow()")
     if value_types.MIXED in part.types[:2]:
-        column = "keys" if part.types[0] == value_types.MIXED else "values"
+        column = "values"
+        if part.types[0] == value_types.MIXED:
+            column = "keys"
         raise part.unreadable(
             f"its {column} are of several types, which are ambiguous as text; read lines() or arrow(), or write Parquet"
         )
@@ -195,10 +200,13 @@ class TextWriter(NotingWriter):
         self._has_whole_lines = False
 
     def close(self) -> FileStats:
-        return FileStats(types=json.dumps(_WHOLE_LINES)) if self._has_whole_lines else super().close()
+        if self._has_whole_lines:
+            return FileStats(types=json.dumps(_WHOLE_LINES))
+        return super().close()
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
-        source, count = iter(pairs), 0
+        source = iter(pairs)
+        count = 0
         for first in islice(source, 1):
             source = chain((first,), source)
             if type(first) is tuple and len(first) == 2 and first[1] is WHOLE_LINE:
@@ -254,7 +262,8 @@ class LinesWriter(ChunkedWriter):
         columns = [as_binary(column) for column in (keys, values) if not pa.types.is_null(column.type)]
         if None in columns or not columns:
             return False
-        empty, end = arrow.binary_scalar(b"", pa.large_binary()), arrow.binary_scalar(b"\n", pa.large_binary())
+        empty = arrow.binary_scalar(b"", pa.large_binary())
+        end = arrow.binary_scalar(b"\n", pa.large_binary())
         parts = [column.cast(pa.large_binary()) for column in columns]
         parts[1:1] = [arrow.binary_scalar(self._separator, pa.large_binary())] * (len(parts) - 1)
         lines = pc.binary_join_element_wise(*parts, end, empty)
@@ -290,7 +299,8 @@ class _TextColumn:
 
     def texts(self) -> list[str]:
         """Return all values as text. Raises BadOutput."""
-        values, texts = self.values, self._texts
+        values = self.values
+        texts = self._texts
         if texts:
             return [texts[row] if row in texts else format_text(value) for row, value in enumerate(values)]
         kind, *others = set(map(type, values))
@@ -304,11 +314,18 @@ class _TextColumn:
 
 def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
     """Consume a chunk of pairs, or fewer if they are large. Raises BadOutput."""
-    keys, values, scalars = _TextColumn(), _TextColumn(), object_reuse.IMMUTABLE
-    key_list, value_list, step = keys.values, values.values, object_reuse.SIZE_CHECK_PAIRS
+    keys = _TextColumn()
+    values = _TextColumn()
+    scalars = object_reuse.IMMUTABLE
+    key_list = keys.values
+    value_list = values.values
+    step = object_reuse.SIZE_CHECK_PAIRS
     for end in range(step, CHUNK_PAIRS, step):
         for pair in islice(source, step):
-            key, value = pair if type(pair) is tuple and len(pair) == 2 else as_pair(pair)
+            if type(pair) is tuple and len(pair) == 2:
+                key, value = pair
+            else:
+                key, value = as_pair(pair)
             key_list.append(key if type(key) in scalars else keys.capture(key))
             value_list.append(value if type(value) in scalars else values.capture(value))
         if len(key_list) < end or keys.ends_large() or values.ends_large():
@@ -350,7 +367,9 @@ def _encode_character(character: str) -> bytes:
 def format_text(value: Any) -> str:
     """Return a key or value as text. Raises BadOutput."""
     if isinstance(value, str):
-        return _SPECIAL.sub(_escape, value) if _SPECIAL.search(value) else str.__str__(value)
+        if _SPECIAL.search(value):
+            return _SPECIAL.sub(_escape, value)
+        return str.__str__(value)
     if value is None:
         return ""
     if isinstance(value, bool):
@@ -365,13 +384,17 @@ def format_text(value: Any) -> str:
         return str(value)
     if isinstance(value, arrow.NUMPY):
         return format_text(without_numpy(value))
-    return str(value) if isinstance(value, Fraction) else _json(value)
+    if isinstance(value, Fraction):
+        return str(value)
+    return _json(value)
 
 
 def without_numpy(value: Any) -> Any:
     """Convert a numpy scalar or array to a Python value; return other values unchanged. Raises BadOutput."""
     try:
-        return arrow.from_numpy(value) if isinstance(value, arrow.NUMPY) else value
+        if isinstance(value, arrow.NUMPY):
+            return arrow.from_numpy(value)
+        return value
     except arrow.NoPythonValue as error:
         shown = f"{value!r:.200}"
         raise BadOutput(f"{shown} cannot be written as text: {error}", value=shown) from error
@@ -383,7 +406,9 @@ def _escape(match: re.Match[str]) -> str:
 
 def unescaped(text: str) -> str:
     r"""Undo the escapes \t \n \r \\ of text output."""
-    return _ESCAPED.sub(lambda found: _UNESCAPED[found[1]], text) if "\\" in text else text
+    if "\\" in text:
+        return _ESCAPED.sub(lambda found: _UNESCAPED[found[1]], text)
+    return text
 
 
 def _decimal_text(value: int) -> str:
@@ -430,7 +455,8 @@ def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
     ancestors: dict[int, Any] = {}  # For the detection of cycles.
     encode: Any = None
     with suppress(AttributeError, TypeError):
-        make, quote = cast(Any, json.encoder).c_make_encoder, json.encoder.encode_basestring
+        make = cast(Any, json.encoder).c_make_encoder
+        quote = json.encoder.encode_basestring
         encode = make(ancestors, json_default, quote, None, ": ", ", ", False, False, allow_nan)
 
     def dumps(value: Any) -> str:

@@ -20,7 +20,9 @@ import pyarrow as pa
 from jobrunner.encoding.arrow import number_column, text_column
 from jobrunner.errors import TaskError
 
-_NULL, _INT, _UINT = pa.null(), pa.int64(), pa.uint64()
+_NULL = pa.null()
+_INT = pa.int64()
+_UINT = pa.uint64()
 _PLAIN: dict[type, Any] = {
     type(None): _NULL, str: pa.string(), bool: pa.bool_(), float: pa.float64(), bytes: pa.binary(), date: pa.date32(),
     time: pa.time64("us"), timedelta: pa.duration("us"),
@@ -93,7 +95,8 @@ def _runs(values: Sequence[Any]) -> list[tuple[int, Any]]:
             return [(len(values), _PLAIN[kind])]
         if kind is int and (arrow_type := _int_type(values)) is not None:
             return [(len(values), arrow_type)]
-    runs, held = [], _NULL
+    runs = []
+    held = _NULL
     for number, value in enumerate(values):
         if value is None:
             continue
@@ -108,10 +111,13 @@ def _runs(values: Sequence[Any]) -> list[tuple[int, Any]]:
 def _int_type(values: Sequence[int | None]) -> Any:
     """Return an Arrow type that fits all the integers, or None."""
     numbers = [value for value in values if value is not None]
-    low, high = min(numbers), max(numbers)
+    low = min(numbers)
+    high = max(numbers)
     if low >= -(1 << 63) and high < 1 << 63:
         return _INT
-    return _UINT if low >= 0 and high < 1 << 64 else None
+    if low >= 0 and high < 1 << 64:
+        return _UINT
+    return None
 
 
 def type_of(value: Any) -> Any:
@@ -152,7 +158,9 @@ def _moment(zone: Any) -> Any:
         return pa.timestamp("us", "UTC")
     if isinstance(zone, ZoneInfo) and zone.key:
         return pa.timestamp("us", zone.key)
-    offset = zone.utcoffset(None) if isinstance(zone, timezone) else None
+    offset = None
+    if isinstance(zone, timezone):
+        offset = zone.utcoffset(None)
     if offset is None or offset % timedelta(minutes=1):
         raise NoColumns(f"no Arrow type supports the time zone {zone!r}")
     minutes = abs(offset) // timedelta(minutes=1)
@@ -177,13 +185,17 @@ def _merge(one: Any, other: Any) -> Any:
         return other
     if pa.types.is_list(one) and pa.types.is_list(other):
         item = _merge(one.value_type, other.value_type)
-        return None if item is None else _list_of(item)
+        if item is None:
+            return None
+        return _list_of(item)
     if not (pa.types.is_struct(one) and pa.types.is_struct(other)):
         return None
     fields = {field.name: field.type for field in one}
     for field in other:
         fields[field.name] = _merge(fields.get(field.name, _NULL), field.type)
-    return None if None in fields.values() else pa.struct(list(fields.items()))
+    if None in fields.values():
+        return None
+    return pa.struct(list(fields.items()))
 
 
 def _array(values: Sequence[Any], kind: Any, name: str) -> Any:

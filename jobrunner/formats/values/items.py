@@ -33,7 +33,9 @@ def check_items(items: object) -> Sequence[Any]:
     elif hasattr(type(items), "columns") and not isinstance(items, tuple):  # Tables iterate over their columns.
         fix = "pass its rows, as from to_pylist(), to_dicts() or to_dict('records')"
     else:
-        return items if isinstance(items, list | tuple | range) else list(items)
+        if isinstance(items, list | tuple | range):
+            return items
+        return list(items)
     raise SpecError(f"items: found a value of type {kind}, allowed: a list or another iterable of records; {fix}")
 
 
@@ -52,9 +54,12 @@ class Items(InputFormat):
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
         """Yield `context.tasks` splits with equal item counts, or more if they would exceed `context.split_bytes`."""
-        count, tasks = len(self.items), max(1, min(context.tasks, len(self.items)))
+        count = len(self.items)
+        tasks = max(1, min(context.tasks, len(self.items)))
         for first, end in pairwise(count * number // tasks for number in range(tasks + 1)):
-            at, size, data = first, 1, bytearray()
+            at = first
+            size = 1
+            data = bytearray()
             while at < end:
                 some = list(self.items[at : min(at + size, end)])
                 pickled = self._pickle(at, some)
@@ -63,7 +68,8 @@ class Items(InputFormat):
                 size = min(2 * size, _LIST_ITEMS, max(1, len(some) * _LIST_BYTES // len(pickled)))
                 if at == end or len(data) >= context.split_bytes:
                     yield InputSplit(f"items[{first}:{at}]", bytes(data))
-                    first, data = at, bytearray()
+                    first = at
+                    data = bytearray()
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         return _ItemReader(split.data, self._shared)
@@ -106,12 +112,16 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         is_shared = (module, name) == (__name__, _shared_object.__name__)
-        return self._shared.__getitem__ if is_shared else super().find_class(module, name)
+        if is_shared:
+            return self._shared.__getitem__
+        return super().find_class(module, name)
 
 
 class _ItemReader(RecordReader):
     def __init__(self, data: bytes, shared: list[Any]) -> None:
-        self._data, self._shared, self._first = data, shared, 0
+        self._data = data
+        self._shared = shared
+        self._first = 0
 
     def __iter__(self) -> Iterator[list[Any]]:
         file = io.BytesIO(self._data)

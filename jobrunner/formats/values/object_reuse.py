@@ -38,7 +38,10 @@ class RefilledList(TaskError):
 
 def check_lists(pairs: list[Any], kinds: set[type]) -> None:
     """Raise RefilledList if the same list occurs as several pairs. `kinds` has the types of the pairs."""
-    lists = [id(pair) for pair in pairs if type(pair) is list] if list in kinds else []
+    if list in kinds:
+        lists = [id(pair) for pair in pairs if type(pair) is list]
+    else:
+        lists = []
     if len(set(lists)) < len(lists):
         raise RefilledList(
             "the same list was yielded as several pairs, so earlier contents were lost: yield a tuple, or a new list"
@@ -80,7 +83,9 @@ def is_immutable(value: Any) -> bool:
 
 def copy_container(value: Any) -> Any:
     """Return a shallow copy of a list, dict or array, which suffices for type inference, or else the value itself."""
-    return value.copy() if type(value) in _CONTAINERS else value
+    if type(value) in _CONTAINERS:
+        return value.copy()
+    return value
 
 
 def copy_if_mutable(value: Any) -> Any:
@@ -96,7 +101,9 @@ def copy_if_mutable(value: Any) -> Any:
 
 def copy_pair_if_mutable(pair: Any) -> Any:
     """Return a pair (or any other yielded item), copied if user code could still modify it."""
-    return pair if is_immutable_pair(pair) else copy_if_mutable(pair)
+    if is_immutable_pair(pair):
+        return pair
+    return copy_if_mutable(pair)
 
 
 def is_large(item: Any) -> bool:
@@ -106,7 +113,9 @@ def is_large(item: Any) -> bool:
 
 def item_bytes(item: Any) -> int:
     """Estimate the memory of an item, or of the larger part of a pair."""
-    return max(map(_size, item)) if type(item) is tuple and len(item) == 2 else _size(item)
+    if type(item) is tuple and len(item) == 2:
+        return max(map(_size, item))
+    return _size(item)
 
 
 def _size(value: Any) -> int:

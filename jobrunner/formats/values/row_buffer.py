@@ -35,7 +35,8 @@ from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
 from jobrunner.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
 
-_CHUNK_ROWS_MIN, _CHUNK_ROWS_MAX = 16, 4_096
+_CHUNK_ROWS_MIN = 16
+_CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
 _ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
 _PARCEL_BYTES = 1 << 20
@@ -51,7 +52,9 @@ def as_bad_output() -> Iterator[None]:
         yield
     except row_values.NotRow as error:
         item = error.args[0]
-        fix = MIXED_RESULTS if is_pair(item) else "a row is a dict, a dataclass or a pydantic model"
+        fix = "a row is a dict, a dataclass or a pydantic model"
+        if is_pair(item):
+            fix = MIXED_RESULTS
         raise BadOutput(f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}") from None
     except (NoColumn, NoRows, NoPythonValue) as error:
         raise BadOutput(str(error)) from None
@@ -70,20 +73,29 @@ class RowBuffer:
         self.records = 0
         self.copies: list[dict[str, Any]] | None = None  # If set, it receives every row too.
         self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to capture at once, given the size of the previous ones.
-        self._format, self._bytes_max = format, bytes_max
+        self._format = format
+        self._bytes_max = bytes_max
         self._directory_names = list(format.partitioning())
-        self._partition_by = [] if format.derives_partitions else self._directory_names  # The fields among them.
+        # The fields among them.
+        if format.derives_partitions:
+            self._partition_by = []
+        else:
+            self._partition_by = self._directory_names
         self._unseen = set(self._partition_by)
         self._texts = format.row_texts()
         self._declared = format.row_schema()
-        self._target = None if self._declared is None else pa.struct(list(self._declared))
+        if self._declared is None:
+            self._target = None
+        else:
+            self._target = pa.struct(list(self._declared))
         self._types: ColumnType = json.loads(schema) if is_row_schema(schema) else {}
         if self._target is not None:
             self._types = row_values.row_type(self._target)
         self._last_type: Any = None
         self._held: list[Any] = []
         self._held_bytes = 0
-        self._spool, self._progress = Spool(workspace), workspace.progress
+        self._spool = Spool(workspace)
+        self._progress = workspace.progress
         self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
         self._counts = Counter[str]()  # The number of rows, by partition directory.
         self._bytes = 0  # Of all rows.
@@ -145,10 +157,8 @@ class RowBuffer:
     def _hold(self, column: Any) -> int:
         """Hold a struct array, and return its size in bytes."""
         if self._last_type is None or column.type != self._last_type:
-            self._types, self._last_type = (
-                row_values.widened(self._types, row_values.row_type(column.type)),
-                column.type,
-            )
+            self._types = row_values.widened(self._types, row_values.row_type(column.type))
+            self._last_type = column.type
             self._check_partition_types()
         size: int = column.get_total_buffer_size()
         self.records += len(column)
@@ -177,7 +187,9 @@ class RowBuffer:
     @property
     def types(self) -> str:
         """The original types of the fields if the format writes them as text, otherwise ""."""
-        return "" if self._texts is None else self._texts.encoded_types()
+        if self._texts is None:
+            return ""
+        return self._texts.encoded_types()
 
     def file_schema(self) -> Any:
         """Return the pa.Schema of the part files."""
@@ -190,7 +202,8 @@ class RowBuffer:
 
         An output without partitions has one part even if it has no rows.
         """
-        last, schema = self._finish(), self.file_schema()
+        last = self._finish()
+        schema = self.file_schema()
         for directory in sorted(self._counts) if self._directory_names else [""]:
             yield directory, self._batches(self._pieces(directory, last), schema, self._bytes_max // 2)
 
@@ -200,7 +213,8 @@ class RowBuffer:
         A partition has one writer for every `file_bytes` of its rows in all buffers, assuming that those have equal
         shares. The writers follow from the directory's name, so the buffers agree on them.
         """
-        last, schema = self._finish(), pa.schema(list(self._struct_type()))
+        last = self._finish()
+        schema = pa.schema(list(self._struct_type()))
         directories: list[list[str]] = [[] for _ in range(tasks)]
         for directory, count in sorted(self._counts.items()):
             writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
@@ -231,11 +245,15 @@ class RowBuffer:
             return dict(self._take_held())
 
     def _struct_type(self) -> Any:
-        return row_values.arrow_type(self._types) if self._target is None else self._target
+        if self._target is None:
+            return row_values.arrow_type(self._types)
+        return self._target
 
     def _pieces(self, directory: str, last: dict[str, Any]) -> Iterator[Any]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
-        whole = self._struct_type() if directory in self._spooled else None
+        whole = None
+        if directory in self._spooled:
+            whole = self._struct_type()
         for position in self._spooled.pop(directory, ()):
             for batch in self._spool.read(position).to_batches():
                 with as_bad_output():
@@ -252,20 +270,25 @@ class RowBuffer:
             arrays = [pa.concat_arrays(some) if len(some) > 1 else some[0] for some in columns]
             return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
-        held, size = [], 0
+        held = []
+        size = 0
         for piece in pieces:
             self._progress()
             held.append(piece)
             size += pa.ipc.get_record_batch_size(piece) + _ARRAY_BYTES * piece.num_columns
             if size >= bytes_min:
                 yield joined(held)
-                held, size = [], 0
+                held = []
+                size = 0
         if held:
             yield joined(held)
 
     def _take_held(self) -> Iterator[tuple[str, Any]]:
         """Yield the held rows as one record batch for each partition directory, and forget them."""
-        whole, held, self._held, self._held_bytes = self._struct_type(), self._held, [], 0
+        whole = self._struct_type()
+        held = self._held
+        self._held = []
+        self._held_bytes = 0
         if not held:
             return
         batch = pa.RecordBatch.from_struct_array(
@@ -282,7 +305,8 @@ class RowBuffer:
             keys = self._format.derive_partitions(batch)
         order, starts = _group(keys)
         values = zip(*(python_values(key.take(number_column(order[starts]))) for key in keys), strict=True)
-        batch, bounds = batch.take(number_column(order)), [*starts.tolist(), len(order)]
+        batch = batch.take(number_column(order))
+        bounds = [*starts.tolist(), len(order)]
         for row, start, end in zip(values, bounds, bounds[1:], strict=False):
             try:
                 directory = "".join(
@@ -296,15 +320,17 @@ class RowBuffer:
 
 def _group(keys: list[Any]) -> tuple[Any, Any]:
     """Return the row numbers, stably ordered by group of equal keys, and where each group starts among them."""
-    codes, count = np.zeros(len(keys[0]), np.int64), 1
+    codes = np.zeros(len(keys[0]), np.int64)
+    count = 1
     for key in keys:
         if key.null_count < len(key):
-            plain = key.dictionary_decode() if pa.types.is_dictionary(key.type) else key
+            if pa.types.is_dictionary(key.type):
+                plain = key.dictionary_decode()
+            else:
+                plain = key
             encoded = plain.dictionary_encode(null_encoding="encode")
-            codes, count = (
-                codes * len(encoded.dictionary) + numbers_of(encoded.indices),
-                count * len(encoded.dictionary),
-            )
+            codes = codes * len(encoded.dictionary) + numbers_of(encoded.indices)
+            count = count * len(encoded.dictionary)
         if count > len(codes):  # Prevents an overflow.
             distinct, codes = np.unique(codes, return_inverse=True)
             count = len(distinct)

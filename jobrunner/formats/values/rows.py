@@ -60,7 +60,12 @@ def capture_rows(items: Iterable[Any]) -> list[dict[str, Any]]:
 
 
 def _capture(row: Any) -> dict[str, Any]:
-    fields = row if type(row) is dict else _fields_of(row) if is_row(row) else None
+    if type(row) is dict:
+        fields = row
+    elif is_row(row):
+        fields = _fields_of(row)
+    else:
+        fields = None
     if not isinstance(fields, dict):
         raise NotRow(row)
     captured = fields.copy()
@@ -96,7 +101,9 @@ def _plain(value: Any) -> Any:
     if kind is dict:
         return {name: item if type(item) in _SCALARS else _plain(item) for name, item in value.items()}
     if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
-        return np.array(value, value.dtype.type) if value.ndim else value[()]
+        if value.ndim:
+            return np.array(value, value.dtype.type)
+        return value[()]
     if kind.__name__ in ("NaTType", "NAType"):  # pandas.NaT and pandas.NA.
         return None
     if isinstance(value, Enum):
@@ -136,7 +143,10 @@ def row_type(kind: Any) -> ColumnType:
         return f"datetime {kind.tz}"
     if pa.types.is_decimal128(kind) and kind.precision == 38 and kind.scale:
         return f"decimal {kind.scale}"
-    known = None if isinstance(kind, pa.BaseExtensionType) else _sized_types().get(kind) or types.type_of_arrow(kind)
+    if isinstance(kind, pa.BaseExtensionType):
+        known = None
+    else:
+        known = _sized_types().get(kind) or types.type_of_arrow(kind)
     kind = _without_metadata(kind)
     return known or f"{_OPAQUE}{kind} {encode_arrow_schema(pa.schema([('', kind)]))}"
 
@@ -171,7 +181,9 @@ def arrow_type(kind: ColumnType) -> Any:
         return pa.list_(arrow_type(kind[1]))
     if kind.startswith(_OPAQUE):
         return decode_arrow_schema(kind.rpartition(" ")[2]).field(0).type
-    return pa.type_for_alias(kind) if kind in _SIZED else types.arrow_type(kind)
+    if kind in _SIZED:
+        return pa.type_for_alias(kind)
+    return types.arrow_type(kind)
 
 
 def encode_arrow_schema(schema: Any) -> str:
@@ -204,7 +216,9 @@ def check_widths(kind: ColumnType, path: str = "") -> None:
 
 def _check_width(names: Any, path: str) -> None:
     if len(names) > FIELDS_MAX:
-        fix = "use a list of pairs, or declare a map in schema=" if path else "put data in values, not in names"
+        fix = "put data in values, not in names"
+        if path:
+            fix = "use a list of pairs, or declare a map in schema="
         raise _misfit(path, f"more than {FIELDS_MAX} different names; {fix}")
 
 
@@ -240,13 +254,17 @@ def column_of(values: Sequence[Any], target: Any = None, path: str = "") -> Any:
         raise _misfit(path, error) from error
     if valid is not None:
         column = column.take(_numbers(np.maximum(np.cumsum(valid) - 1, 0), valid=valid))
-    return column if target is None else conform(column, target, path)
+    if target is None:
+        return column
+    return conform(column, target, path)
 
 
 def _column_of_kind(kind: type, values: Sequence[Any], target: Any, path: str) -> Any:
     if kind is dict:
         is_map = target is not None and pa.types.is_map(target)
-        return _map_column(values, target, path) if is_map else _struct_column(values, target, path)
+        if is_map:
+            return _map_column(values, target, path)
+        return _struct_column(values, target, path)
     if kind in (list, tuple, np.ndarray):
         return _sequence_column(kind, values, target, path)
     if kind in _NUMPY_SCALARS:
@@ -257,7 +275,9 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: Any, path: str) -
         column_type = types.type_of(values)
         if column_type is None:
             raise NoColumn("the values have no common type, as for datetimes with and without a time zone")
-        return _datetimes(values, column_type) if kind is datetime else types.to_column(values, column_type)
+        if kind is datetime:
+            return _datetimes(values, column_type)
+        return types.to_column(values, column_type)
     except NoColumn as error:
         raise _misfit(path, error) from error
 
@@ -278,7 +298,8 @@ def _mixed_column(values: Sequence[Any], target: Any, path: str) -> Any:
 
 def field_names(rows: Sequence[dict[Any, Any]], path: str = "") -> list[str]:
     """Return the names of all fields, in the order in which the rows have them. Raises NoColumn."""
-    first, names = list(rows[0]), dict.fromkeys(chain.from_iterable(rows))
+    first = list(rows[0])
+    names = dict.fromkeys(chain.from_iterable(rows))
     _check_width(names, path)
     for name in names:
         if not isinstance(name, str):
@@ -307,7 +328,10 @@ def transpose(rows: Sequence[dict[Any, Any]], path: str = "") -> dict[str, list[
 
 
 def _struct_column(rows: Sequence[dict[Any, Any]], target: Any, path: str) -> Any:
-    targets = {field.name: field.type for field in target} if target and pa.types.is_struct(target) else {}
+    if target and pa.types.is_struct(target):
+        targets = {field.name: field.type for field in target}
+    else:
+        targets = {}
     fields = transpose(rows, path).items()
     return struct_of({name: column_of(some, targets.get(name), _below(path, name)) for name, some in fields}, len(rows))
 
@@ -351,8 +375,14 @@ def _offsets(values: Sequence[Any]) -> Any:
 
 def _numbers(numbers: Any, kind: Any = None, *, valid: Any = None) -> Any:
     """Wrap a numpy vector. `valid` is False where the result is null."""
-    data = np.packbits(numbers, bitorder="little") if numbers.dtype == bool else np.ascontiguousarray(numbers)
-    bitmap = None if valid is None else pa.py_buffer(np.packbits(valid, bitorder="little"))
+    if numbers.dtype == bool:
+        data = np.packbits(numbers, bitorder="little")
+    else:
+        data = np.ascontiguousarray(numbers)
+    if valid is None:
+        bitmap = None
+    else:
+        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
     return pa.Array.from_buffers(kind or pa.from_numpy_dtype(numbers.dtype), len(numbers), [bitmap, pa.py_buffer(data)])
 
 
@@ -377,7 +407,10 @@ def _dates(values: Sequence[date]) -> Any:
 
 
 def _datetimes(values: Sequence[datetime], kind: ColumnType) -> Any:
-    epoch = _EPOCH if kind == "datetime" else _EPOCH.replace(tzinfo=UTC)
+    if kind == "datetime":
+        epoch = _EPOCH
+    else:
+        epoch = _EPOCH.replace(tzinfo=UTC)
     micros = map(floordiv, map(sub, values, repeat(epoch)), repeat(_MICROSECOND))
     return _numbers(np.fromiter(micros, np.int64, len(values)), types.arrow_type(kind))
 
@@ -434,7 +467,10 @@ def _uuid_bytes(texts: Any, path: str) -> Any:
 
 
 def _allows_nulls(kind: Any) -> bool:
-    fields = [kind.item_field] if pa.types.is_map(kind) else [kind.field(number) for number in range(kind.num_fields)]
+    if pa.types.is_map(kind):
+        fields = [kind.item_field]
+    else:
+        fields = [kind.field(number) for number in range(kind.num_fields)]
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 
@@ -452,7 +488,9 @@ def _conform_struct(column: Any, target: Any, path: str) -> Any:
             raise _misfit(name, "it is missing or None, but the schema does not allow nulls")
     for name in children:
         raise _misfit(_below(path, name), f"the schema has no such field, only {[field.name for field in target]}")
-    bitmap = pa.concat_arrays([column.is_valid()]).buffers()[1] if column.null_count else None
+    bitmap = None
+    if column.null_count:
+        bitmap = pa.concat_arrays([column.is_valid()]).buffers()[1]
     return pa.Array.from_buffers(target, len(column), [bitmap], children=columns)
 
 
@@ -468,7 +506,8 @@ def _conform_list(column: Any, target: Any, path: str) -> Any:
 
 def _conform_map(column: Any, target: Any, path: str) -> Any:
     column = pa.concat_arrays([column])  # The keys and items of a slice are those of the whole array.
-    keys, items = conform(column.keys, target.key_type, path), conform(column.items, target.item_type, path)
+    keys = conform(column.keys, target.key_type, path)
+    items = conform(column.items, target.item_type, path)
     if items.null_count and not target.item_field.nullable:
         raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
     entries = pa.StructArray.from_arrays([keys, items], fields=[target.key_field, target.item_field])
@@ -476,7 +515,8 @@ def _conform_map(column: Any, target: Any, path: str) -> Any:
 
 
 def _conform_scalars(column: Any, target: Any, path: str) -> Any:
-    found, wanted = _family(column.type), _family(target)
+    found = _family(column.type)
+    wanted = _family(target)
     if found != wanted and (found, wanted) not in _CONVERSIONS:
         shown = next((f" such as {value!r:.100}" for value in map(_shown, column.drop_null()[:1])), "")
         raise _misfit(path, f"found {column.type}{shown}, but the schema has {target}")

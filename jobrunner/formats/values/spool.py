@@ -23,7 +23,8 @@ _LENGTH = struct.Struct("<Q")
 
 def encode_table(table: Any, compression: str | None = None) -> Any:
     """Return a table or record batch as a pa.Buffer with an IPC stream."""
-    sink, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
+    sink = pa.BufferOutputStream()
+    options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
         writer.write(table)
     return sink.getvalue()
@@ -47,7 +48,8 @@ class Spool:
             import tempfile
 
             self._file = tempfile.TemporaryFile(dir=self._workspace.directory())  # noqa: SIM115
-        data, position = encode_table(table, "lz4"), self._file.seek(self._end)
+        data = encode_table(table, "lz4")
+        position = self._file.seek(self._end)
         self._end += self._file.write(_LENGTH.pack(len(data))) + self._file.write(data)
         return position
 

@@ -54,7 +54,9 @@ def type_of(values: Sequence[Any]) -> ColumnType | None:
     """Return the narrowest column type for all values, or None. Raises NoColumn for an unsupported value."""
     kinds = set(map(type, values)) - {_NONE}
     if len(kinds) < 2:
-        return _type_of_kind(kinds.pop(), values) if kinds else "null"
+        if not kinds:
+            return "null"
+        return _type_of_kind(kinds.pop(), values)
     ordered = sorted(kinds, key=lambda kind: kind.__name__)
     return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])
 
@@ -152,15 +154,20 @@ def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
     if len(names) > _NAMES_MAX:
         raise NoColumn(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
     fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
-    return None if None in fields.values() else fields
+    if None in fields.values():
+        return None
+    return fields
 
 
 def _int_type(values: Sequence[Any]) -> str:
     numbers = list(filter(None, values))
-    low, high = min(numbers, default=0), max(numbers, default=0)
+    low = min(numbers, default=0)
+    high = max(numbers, default=0)
     if low >= -(1 << 63) and high < 1 << 63:
         return "int"
-    return "uint" if low >= 0 and high < 1 << 64 else "bigint"
+    if low >= 0 and high < 1 << 64:
+        return "uint"
+    return "bigint"
 
 
 def _decimal_type(values: Sequence[Decimal]) -> str:
@@ -180,7 +187,9 @@ def _zoned(zone: Any) -> str:
     if zone is None:
         return "datetime"
     name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, then pytz.
-    return f"datetime {name}" if name else "datetime UTC"
+    if not name:
+        return "datetime UTC"
+    return f"datetime {name}"
 
 
 def _is_plain(values: Iterable[Any]) -> bool:
@@ -204,7 +213,10 @@ def plain_value(value: Any) -> Any:
     convert = getattr(value, "tolist", None) or getattr(value, "item", None)
     try:
         if callable(convert):
-            converted = from_numpy(value) if isinstance(value, NUMPY) else convert()
+            if isinstance(value, NUMPY):
+                converted = from_numpy(value)
+            else:
+                converted = convert()
             if type(converted) in _PLAIN:
                 return converted
     except NoPythonValue as error:
@@ -221,7 +233,9 @@ def _vector_items(values: Sequence[Any]) -> str | None:
     if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
         return None
     dtypes = set(map(attrgetter("dtype"), vectors))
-    return _VECTOR_ITEMS.get(dtypes.pop().name) if len(dtypes) == 1 else None
+    if len(dtypes) == 1:
+        return _VECTOR_ITEMS.get(dtypes.pop().name)
+    return None
 
 
 def _vector_column(values: Sequence[Any], kind: list[ColumnType]) -> Any:
@@ -253,7 +267,8 @@ _BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
 # guess.
 
 _TYPE_BYTES_MAX = 4_096  # The masters store the types of every part.
-MIXED, JSON = "mixed", "json"
+MIXED = "mixed"
+JSON = "json"
 _NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
 _OFTEN = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
 _SEQUENCES = (tuple, list)
@@ -294,7 +309,10 @@ class _Column:
 
     def add(self, values: Sequence[Any]) -> None:
         values, kinds = _without_numpy(values)
-        blanks = [blank for kind, blank in ((str, ""), (bytes, b"")) if kind in kinds] if self._blank else []
+        if self._blank:
+            blanks = [blank for kind, blank in ((str, ""), (bytes, b"")) if kind in kinds]
+        else:
+            blanks = []
         has_blank = not self._has_blank and any(blank in values for blank in blanks)
         kind = _noted(kinds, values) or (JSON if kinds <= _NATIVE and not self._blank else MIXED)
         self.add_type(kind, has_none=type(None) in kinds, has_blank=has_blank)
@@ -309,12 +327,21 @@ class _Column:
     def type(self) -> ColumnType:
         kinds = [kind for kind in self.types if kind != "null"]
         if JSON in kinds and not self._blank:
-            return JSON if all(kind in (JSON, "bool", "int", "float", "str") for kind in kinds) else MIXED
-        merged = kinds[0] if len(kinds) == 1 else merge_types(kinds)
+            if all(kind in (JSON, "bool", "int", "float", "str") for kind in kinds):
+                return JSON
+            return MIXED
+        if len(kinds) == 1:
+            merged = kinds[0]
+        else:
+            merged = merge_types(kinds)
         if merged is None:
-            return MIXED if self._blank or not {*kinds} <= {"bool", "int", "float", "str"} else JSON
+            if self._blank or not {*kinds} <= {"bool", "int", "float", "str"}:
+                return MIXED
+            return JSON
         if self._blank and self._has_none and merged in ("str", "bytes"):
-            return MIXED if self._has_blank else f"{merged}?"
+            if self._has_blank:
+                return MIXED
+            return f"{merged}?"
         return merged
 
 
@@ -348,7 +375,9 @@ class _Cells(_Column):
         types = [column.type() for column in self._columns]
         if self._shape is None or not self._shape[0]:
             return types[0] if types else "null"
-        return MIXED if MIXED in types else [f"{self._shape[0]} of", *types]
+        if MIXED in types:
+            return MIXED
+        return [f"{self._shape[0]} of", *types]
 
 
 def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
@@ -403,7 +432,9 @@ def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Ca
     if isinstance(kind, list):
         items = [restorer(item, leaves) or _same for item in kind[1:]]
         if kind[0] == "list":
-            return None if items == [_same] else _unless_none(lambda given: list(map(items[0], given)))
+            if items == [_same]:
+                return None
+            return _unless_none(lambda given: list(map(items[0], given)))
         return _unless_none(lambda given: tuple([make(one) for make, one in zip(items, _items(given), strict=True)]))
     leaf = leaves.get(kind.partition(" ")[0])
     return _unless_none(leaf) if leaf else None
@@ -427,13 +458,17 @@ def unescaped_bytes(text: str) -> bytes:
 
 
 def _byte(found: "re.Match[bytes]") -> bytes:
-    return b"\\" if found[1] == b"\\" else bytes([int(found[1][1:], 16)])
+    if found[1] == b"\\":
+        return b"\\"
+    return bytes([int(found[1][1:], 16)])
 
 
 def _number(text: str) -> float | int:
     """Parse a field of a column of floats and integers. An integer that no float equals stays one."""
     value = float(text)
-    return int(text) if abs(value) >= 2**53 and text.lstrip("-").isdigit() and int(text) != value else value
+    if abs(value) >= 2**53 and text.lstrip("-").isdigit() and int(text) != value:
+        return int(text)
+    return value
 
 
 FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}
@@ -464,4 +499,6 @@ def text_restorer(kind: ColumnType, *, unescape: Callable[[str], str] | None = N
         make = lambda text: quoted(text[1:-1])  # noqa: E731
     else:
         make = _FROM_TEXT.get(name.removesuffix("?"), _same)
-    return make if name in ("str", "bytes") else lambda text: make(text) if text else None
+    if name in ("str", "bytes"):
+        return make
+    return lambda text: make(text) if text else None

@@ -32,8 +32,10 @@ from jobrunner.protocol.worker import Denial
 OUTPUT = 1 << OUTPUT_PATH
 _NAMED_MAX = 5  # Maximum number of workers listed in a message.
 _REMOUNT_MS = 15_000  # Grace period for a previously accessible path to be remounted.
-_TEXT_CHARS_MAX, _HOST_CHARS_MAX = 400, 100
-_PUBLISH, _CLEANUP = StageName(TaskKind.PUBLISH.value), StageName(TaskKind.CLEANUP.value)
+_TEXT_CHARS_MAX = 400
+_HOST_CHARS_MAX = 100
+_PUBLISH = StageName(TaskKind.PUBLISH.value)
+_CLEANUP = StageName(TaskKind.CLEANUP.value)
 
 
 # --- task requirements ------------------------------------------------------------------------------------------------
@@ -47,7 +49,9 @@ def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
 
 
 def _url_of(job: JobRecord, path: int) -> str:
-    return job.submit.output if path == OUTPUT_PATH else _inputs(job)[path - 1].url
+    if path == OUTPUT_PATH:
+        return job.submit.output
+    return _inputs(job)[path - 1].url
 
 
 def checked_paths(job: JobRecord, kind: TaskKind) -> int:
@@ -66,7 +70,9 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
     worker = job.exclusions.denied.get(session)
     if worker is not None and worker.may_retry:
         return checked_paths(job, kind)
-    return checked_paths(job, kind) & ~(worker.paths if worker else 0) if is_first or kind in COMMIT_KINDS else 0
+    if is_first or kind in COMMIT_KINDS:
+        return checked_paths(job, kind) & ~(worker.paths if worker else 0)
+    return 0
 
 
 def _confirmed(job: JobRecord) -> int:
@@ -97,7 +103,9 @@ def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> 
 
 def barred_workers(job: JobRecord, stage: Stage, partition: int) -> set[SessionId]:
     """Return the workers that are excluded from a task."""
-    return job.exclusions.barred(requirement(job, stage, partition)) if job.exclusions.has_any else set()
+    if job.exclusions.has_any:
+        return job.exclusions.barred(requirement(job, stage, partition))
+    return set()
 
 
 def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
@@ -135,7 +143,10 @@ def eligible_workers(state: MasterState, job: JobRecord, stage: Stage, needed: R
 
     A draining worker counts only while it is still running attempts of the job.
     """
-    resources = DEFAULT_REQUEST if stage.spec.kind in COMMIT_KINDS else job.submit.resources
+    if stage.spec.kind in COMMIT_KINDS:
+        resources = DEFAULT_REQUEST
+    else:
+        resources = job.submit.resources
     if not fits_any(resources, state.assigned.shapes):  # The job waits for a larger worker and reports that.
         resources = DEFAULT_REQUEST
     for id, session in state.sessions.live.items():
@@ -171,7 +182,8 @@ def deny(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, s
     exclusions = job.exclusions
     confirm(job, stage, session.id)
     worker = exclusions.denied.setdefault(session.id, DeniedWorker(session, attempt))
-    worker.attempt, worker.may_retry = attempt, False
+    worker.attempt = attempt
+    worker.may_retry = False
     for denial in known:
         worker.denials[denial.path] = msgspec.structs.replace(denial, reason=denial.reason[:_TEXT_CHARS_MAX])
         worker.paths |= 1 << denial.path
@@ -192,7 +204,8 @@ def confirm(job: JobRecord, stage: Stage, session: SessionId) -> None:
 
 def cut_off(state: MasterState, job: JobRecord, reader: SessionId, sources: Iterable[SessionId]) -> None:
     """Record that a live worker could not fetch map output from these workers."""
-    exclusions, live = job.exclusions, state.sessions.live
+    exclusions = job.exclusions
+    live = state.sessions.live
     for source in dict.fromkeys(sources):
         if source != reader and source in live and source not in exclusions.unreachable:
             known = exclusions.cut_off.setdefault(reader, CutOffWorker(live[reader])).sources
@@ -272,7 +285,9 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
     lost = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
     if DenialKind.TEMPORARY in lost:
         return rules.access_timeout_ms
-    return min(_REMOUNT_MS, rules.access_timeout_ms) if lost - {DenialKind.CHANGED} else 0
+    if lost - {DenialKind.CHANGED}:
+        return min(_REMOUNT_MS, rules.access_timeout_ms)
+    return 0
 
 
 def _may_recover(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
@@ -294,11 +309,13 @@ def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
 
 def recheck(state: MasterState, job: JobRecord) -> None:
     """Allow the job's excluded workers to retry."""
-    exclusions, needed = job.exclusions, unmet_requirement(state, job)
+    exclusions = job.exclusions
+    needed = unmet_requirement(state, job)
     for worker in exclusions.denied.values():
         worker.may_retry = True
     if needed is not None and has_network_retries(job, needed):
-        exclusions.cut_off, exclusions.unreachable = {}, []
+        exclusions.cut_off = {}
+        exclusions.unreachable = []
         exclusions.network_retries += 1
     job.version += 1
 
@@ -341,7 +358,8 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
     if not denials or (needed.fetches and job.exclusions.cut_off):
         advice = "open the workers' ports to each other (`jobrunner worker --port`); `jobrunner doctor` tests them"
         return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
-    attempt, paths = denials[-1][0].attempt, {denial.path for _, denial in denials}
+    attempt = denials[-1][0].attempt
+    paths = {denial.path for _, denial in denials}
     differs = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
     if differs and len(paths) == 1 and _confirmed(job) >> min(paths) & 1 and not _may_recover(state, job, needed):
         message = f"{problem}; inputs must not change while the job runs"
@@ -360,14 +378,19 @@ def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement)
     rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     rows += _network_rows(job) if needed.fetches or needed.serves else ()
-    more = f"; and {len(rows) - _NAMED_MAX} more" if len(rows) > _NAMED_MAX else ""
+    more = ""
+    if len(rows) > _NAMED_MAX:
+        more = f"; and {len(rows) - _NAMED_MAX} more"
     return "; ".join(map(str, rows[:_NAMED_MAX])) + more
 
 
 def describe_requirement(job: JobRecord, needed: Requirement) -> str:
     """Describe the parts of a requirement that some worker lacks, such as "access /data/out"."""
     paths = sorted({denial.path for _, denial in _denials_of(job, needed)})
-    parts = [f"access {' and '.join(_url_of(job, path) for path in paths)}"] if paths else []
+    if paths:
+        parts = [f"access {' and '.join(_url_of(job, path) for path in paths)}"]
+    else:
+        parts = []
     parts += ["fetch the map output of the others"] if needed.fetches and job.exclusions.cut_off else []
     return " and ".join(parts) or "serve map output to the others"
 
@@ -383,8 +406,15 @@ def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
 
 def _row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
     """Build a status row, truncating its strings so that LISTED_MAX rows fit in one message."""
-    host, address = session.host.hostname[:_HOST_CHARS_MAX], session.address[:_HOST_CHARS_MAX]
-    return ExcludedWorker(session.name, host, address, path and path[:_TEXT_CHARS_MAX], reason[:_TEXT_CHARS_MAX])
+    host = session.host.hostname[:_HOST_CHARS_MAX]
+    address = session.address[:_HOST_CHARS_MAX]
+    return ExcludedWorker(
+        worker=session.name,
+        host=host,
+        address=address,
+        path=path and path[:_TEXT_CHARS_MAX],
+        reason=reason[:_TEXT_CHARS_MAX],
+    )
 
 
 def _denied_row(job: JobRecord, worker: DeniedWorker, denial: Denial) -> ExcludedWorker:

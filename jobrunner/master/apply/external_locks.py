@@ -58,7 +58,10 @@ def _change(state: MasterState, id: JobId, lock: ExternalLock, now: ExternalLock
     if job is None:
         return
     if after.state != lock.state:
-        what = "lost" if after.state == ExternalLockState.WAITING else after.state
+        if after.state == ExternalLockState.WAITING:
+            what = "lost"
+        else:
+            what = after.state
         job.add_event(state.at_ms, f"lock {what}", cause=detail)
     job.lacks_lock = after.state != ExternalLockState.HELD
     job.version += 1

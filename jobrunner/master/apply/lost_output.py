@@ -88,7 +88,9 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
     is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
     counts = not (is_announced or state.sessions.is_draining(session))
-    culprit = _count_loss(state, session, attempts) if counts else None
+    culprit = None
+    if counts:
+        culprit = _count_loss(state, session, attempts)
     # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
     for running in reversed(attempts):
         cause = f"worker {session.name} was lost: {reason}"
@@ -134,7 +136,9 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
         return None
     task = suspects[0].attempt
     job = state.jobs[task.job]
-    return task if len(job.losses[task.stage][task.partition]) >= job.submit.rules.losses_max else None
+    if len(job.losses[task.stage][task.partition]) >= job.submit.rules.losses_max:
+        return task
+    return None
 
 
 def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:
@@ -195,9 +199,12 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
 def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
     """Move the map output of a job off the workers that its readers cannot reach."""
     for id in job.exclusions.unreachable if job.phase == JobPhase.RUNNING else ():
-        worker, reason = state.describe_worker(id), f"it {access.unreachable_row(job, id).reason}"
+        worker = state.describe_worker(id)
+        reason = f"it {access.unreachable_row(job, id).reason}"
         for running in reversed(list(state.assigned.by_session[id].values())):
-            stage = job.stages.get(running.attempt.stage) if running.attempt.job == job.submit.job else None
+            stage = None
+            if running.attempt.job == job.submit.job:
+                stage = job.stages.get(running.attempt.stage)
             if stage is not None and not stage.spec.final:
                 state.drop_attempt(running, EndCause.PREEMPTED, reason)
         for stage, count in _rerun_outputs_at(state, job, id):
@@ -242,12 +249,15 @@ def earlier_attempt(state: MasterState, job: JobRecord, stage: Stage, partition:
     token = Token(stage.done_token[partition])
     if owner is not None and owner.id not in job.exclusions.unreachable and partition not in stage.corruptions:
         return EarlierAttempt(token, owner.address)
-    return EarlierAttempt(token, "") if job.submit.keeps is Keeping.CHECKPOINT else None
+    if job.submit.keeps is Keeping.CHECKPOINT:
+        return EarlierAttempt(token, "")
+    return None
 
 
 def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, kind: LossKind) -> bool:
     """Count a corrupt or missing output. If that reaches the limit, fail the job and return True."""
-    partition, submit = attempt.partition, job.submit
+    partition = attempt.partition
+    submit = job.submit
     count = stage.corruptions[partition] = stage.corruptions.get(partition, 0) + 1
     if count < (submit.failures_max if kind == LossKind.CORRUPT else max(submit.failures_max, submit.rules.losses_max)):
         return False
@@ -259,7 +269,9 @@ def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt
 
 def _list_attempts(lost: list[AttemptId]) -> str:
     shown = ", ".join(str(attempt) for attempt in lost[:3])
-    return shown if len(lost) <= 3 else f"{shown} and {len(lost) - 3} more"
+    if len(lost) <= 3:
+        return shown
+    return f"{shown} and {len(lost) - 3} more"
 
 
 def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], what: str = "output lost") -> None:

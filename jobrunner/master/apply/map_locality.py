@@ -11,7 +11,8 @@ from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.locations import host_keys
 from jobrunner.spec.plan_values import DataHost
 
-LOCAL_MAPS, REMOTE_MAPS = "input.local_maps", "input.remote_maps"
+LOCAL_MAPS = "input.local_maps"
+REMOTE_MAPS = "input.remote_maps"
 
 
 def worker_keys(session: WorkerSession) -> list[str]:

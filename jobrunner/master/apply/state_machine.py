@@ -98,7 +98,8 @@ class Containment:
     __slots__ = ("_id", "_state")
 
     def __init__(self, state: MasterState, id: JobId) -> None:
-        self._state, self._id = state, id
+        self._state = state
+        self._id = id
 
     def __enter__(self) -> None:
         pass
@@ -122,10 +123,12 @@ def _comes_from_index(error: Exception) -> bool:
 
 
 def _discard_tasks(state: MasterState, job: JobRecord) -> None:
-    id, blank = job.submit.job, JobRecord(job.submit)
+    id = job.submit.job
+    blank = JobRecord(job.submit)
     state.locks.forget(id, list(job.stages))
     job.stages, job.commit_stages, job.written = blank.stages, blank.commit_stages, OutputTotals()
-    job.exclusions, job.losses = blank.exclusions, blank.losses
+    job.exclusions = blank.exclusions
+    job.losses = blank.losses
     job.version += 1
     others = [
         (session, [token for token, one in attempts.items() if one.attempt.job != id])
@@ -172,9 +175,16 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
 
     number = state.sessions.free_number(command.directory, command.name, is_same_machine)
     session = WorkerSession(
-        SessionId(state.locks.next_token()), command.directory, command.process, number, command.address,
-        command.pid, command.host, command.slots, command.capacity,
-    )  # fmt: skip
+        id=SessionId(state.locks.next_token()),
+        directory=command.directory,
+        process=command.process,
+        name=number,
+        address=command.address,
+        pid=command.pid,
+        host=command.host,
+        slots=command.slots,
+        capacity=command.capacity,
+    )
     replaced = state.sessions.register(session)
     if replaced is not None:
         lost_output.worker_lost(state, replaced, "its directory registered again")
@@ -348,7 +358,10 @@ def _assign(state: MasterState, command: Assign) -> Result:
         job, stage = target
         after = Token(0)
         if placement.is_chained and is_chain(job.submit.stages):
-            predecessor = stage.spec.edges[0].source if stage.spec.edges else _SETUP
+            if stage.spec.edges:
+                predecessor = stage.spec.edges[0].source
+            else:
+                predecessor = _SETUP
             after = chains.get((placement.job, predecessor, placement.session), Token(0))
         if placement.job not in open_stages:
             open_stages[placement.job] = job.open_stages()
@@ -369,11 +382,15 @@ def _assign(state: MasterState, command: Assign) -> Result:
 def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, Stage] | None:
     """Return the job and stage of a placement, or None if the placement is stale."""
     job = state.active.get(placement.job)
-    stage = job.stage(placement.stage) if job is not None else None
+    stage = None
+    if job is not None:
+        stage = job.stage(placement.stage)
     session = state.sessions.live.get(placement.session)
     if job is None or stage is None or session is None or state.sessions.is_draining(session):
         return None
-    return (job, stage) if 0 <= placement.partition < stage.spec.tasks else None
+    if 0 <= placement.partition < stage.spec.tasks:
+        return (job, stage)
+    return None
 
 
 def _speculate(state: MasterState, command: Speculate) -> Result:

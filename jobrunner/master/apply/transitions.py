@@ -62,7 +62,9 @@ def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> str:
 
 def _output_of(stage: Stage, file: OutputFile) -> str:
     """Return the output whose schema a file shares. Any final stage can write rows to a named output."""
-    return file.output if is_row_schema(file.schema) else stage.spec.output
+    if is_row_schema(file.schema):
+        return file.output
+    return stage.spec.output
 
 
 def _describe_mismatch(schema: str, file: OutputFile) -> str:
@@ -92,10 +94,13 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     """
     if not job.has_mixed_schemas:
         return []
-    job.has_mixed_schemas, job.is_counted = False, True
-    id, reopened = job.submit.job, []
+    job.has_mixed_schemas = False
+    job.is_counted = True
+    id = job.submit.job
+    reopened = []
     for stage in job.final_stages():
-        winners, schema = state.locks.winners[id, stage.spec.name], job.schema_of(stage)
+        winners = state.locks.winners[id, stage.spec.name]
+        schema = job.schema_of(stage)
         narrow = {partition: one.attempt for partition, one in winners.items() if _is_narrow(job, stage, one.files)}
         if not narrow:  # The narrow tables belong to another final stage.
             continue
@@ -149,7 +154,8 @@ def assign(
 
     Return its token, or 0 if the task does not fit on that worker or is excluded from it.
     """
-    partition, session = placement.partition, placement.session
+    partition = placement.partition
+    session = placement.session
     size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
     if size is None or not access.allows(job, stage, partition, session):
         return Token(0)
@@ -190,7 +196,9 @@ def commit(state: MasterState, job: JobRecord) -> bool:
 def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict | None:
     """Apply one item of a worker's report. Return None if it needs a live session and the reporter has none."""
     job = state.jobs.get(item.attempt.job)
-    stage = job.stage(item.attempt.stage) if job is not None else None
+    stage = None
+    if job is not None:
+        stage = job.stage(item.attempt.stage)
     if job is None or stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
     if isinstance(item, OutputDone):
@@ -220,7 +228,9 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
             _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
             return Verdict.LOST
         is_same = (winner.files, winner.input_digest) == (item.files, item.input_digest)
-        return Verdict.WON if is_same else Verdict.REFUSED
+        if is_same:
+            return Verdict.WON
+        return Verdict.REFUSED
     if job.phase != JobPhase.RUNNING or not stage.spec.final:
         return Verdict.GONE
     if not _input_is_current(job, stage, item):
@@ -229,9 +239,16 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
     if message := widen_schema(job, stage, item):
         state.fail_job(job, JobError("schema", message, str(item.attempt.task), str(item.attempt)))
         return Verdict.GONE
-    sealed = SealedOutput(item.attempt.attempt, item.token, reporter, item.files, item.input_digest)
+    sealed = SealedOutput(
+        attempt=item.attempt.attempt,
+        token=item.token,
+        session=reporter,
+        files=item.files,
+        input_digest=item.input_digest,
+    )
     state.locks.seal(item.attempt.job, item.attempt.stage, partition, sealed)
-    running, before = _finish(state, job, stage, item), job.written.bytes
+    running = _finish(state, job, stage, item)
+    before = job.written.bytes
     job.add_written(item.files)
     _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes,
               written=job.written.bytes - before)  # fmt: skip
@@ -291,7 +308,9 @@ def _end_map(state: MasterState, job: JobRecord, stage: Stage, reporter: Session
     if job.phase != JobPhase.RUNNING or stage.spec.final or stage.spec.kind in COMMIT_KINDS:
         return Verdict.GONE
     if stage.state_of(partition) == TaskState.DONE:
-        return Verdict.ACCEPTED if stage.done_token[partition] == item.token else Verdict.LOST
+        if stage.done_token[partition] == item.token:
+            return Verdict.ACCEPTED
+        return Verdict.LOST
     if stage.spec.edges and not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
@@ -306,7 +325,9 @@ def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
     The file is adopted if its task is unfinished and the recorded output, if any, is identical.
     """
     job = state.jobs.get(block.attempt.job)
-    stage = job.stages.get(block.attempt.stage) if job is not None else None
+    stage = None
+    if job is not None:
+        stage = job.stages.get(block.attempt.stage)
     if job is None or stage is None or stage.spec.final or job.phase != JobPhase.RUNNING:
         return False
     partition = block.attempt.partition
@@ -356,7 +377,10 @@ def _end_commit_task(
     event = _COMMIT_EVENTS.get((stage.spec.kind, item.outcome))
     # Once the job has ended, only cleanup results are accepted. A late setup gets GONE, which makes its worker delete
     # the staging directory that it recreated.
-    is_late = job.cleaned_up if stage.spec.kind == TaskKind.CLEANUP else job.ended
+    if stage.spec.kind == TaskKind.CLEANUP:
+        is_late = job.cleaned_up
+    else:
+        is_late = job.ended
     is_forged = item.attempt.partition > 0  # A commit stage has one task.
     if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
@@ -383,14 +407,27 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     if running is None or running.session != reporter:
         return Verdict.GONE
     state.end_running(job, stage, running, item.cause)
-    worker, session = state.describe_worker(reporter), state.sessions.live[reporter]
+    worker = state.describe_worker(reporter)
+    session = state.sessions.live[reporter]
     job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
     is_useless = item.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, item)
     job.add_unsuccessful(
-        AttemptInfo(item.attempt, item.token, running.kind, item.cause, session.address, item.message, item.traceback,
-                    item.tail, item.position, began_ms=_began_ms(state, running, item.ran_ms), ended_ms=state.at_ms,
-                    worker_id=session.name, record=item.record)
-    )  # fmt: skip
+        AttemptInfo(
+            attempt=item.attempt,
+            token=item.token,
+            kind=running.kind,
+            state=item.cause,
+            worker=session.address,
+            message=item.message,
+            traceback=item.traceback,
+            tail=item.tail,
+            position=item.position,
+            began_ms=_began_ms(state, running, item.ran_ms),
+            ended_ms=state.at_ms,
+            worker_id=session.name,
+            record=item.record,
+        )
+    )
     if access.deny(state, job, stage, item.attempt, session, item.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
@@ -400,8 +437,15 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
         return Verdict.ACCEPTED
     stage.faults[partition] = stage.faults.get(partition, 0) + 1
     if stage.faults[partition] >= job.submit.failures_max or is_useless:
-        error = JobError(item.cause, item.message, str(item.attempt.task), str(item.attempt), item.traceback or None,
-                         item.position, item.record)  # fmt: skip
+        error = JobError(
+            kind=item.cause,
+            message=item.message,
+            task=str(item.attempt.task),
+            attempt=str(item.attempt),
+            traceback=item.traceback or None,
+            input=item.position,
+            record=item.record,
+        )
         state.give_up_task(job, stage, error)
         if stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
             access.deny(
@@ -418,7 +462,9 @@ def _is_repeated_failure(state: MasterState, job: JobRecord, stage: Stage, repor
     """
     if item.cause != EndCause.EXCEPTION or (item.position is None and stage.spec.reads_splits):
         return False
-    here = state.address_of(reporter) if len(state.sessions.live) > 1 else None
+    here = None
+    if len(state.sessions.live) > 1:
+        here = state.address_of(reporter)
     return any(
         (one.state, one.position, one.message) == (item.cause, item.position, item.message)
         and one.attempt.task == item.attempt.task
@@ -461,7 +507,9 @@ def _finish(
 def _began_ms(state: MasterState, running: AssignedAttempt | None, ran_ms: int) -> int:
     """Estimate the start time, on the masters' clock, of an attempt that has just ended."""
     began_ms = state.at_ms - ran_ms
-    return began_ms if running is None or began_ms > running.at_ms else running.at_ms
+    if running is None or began_ms > running.at_ms:
+        return began_ms
+    return running.at_ms
 
 
 def _note_run(

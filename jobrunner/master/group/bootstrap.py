@@ -109,7 +109,9 @@ class PeerStatusHandler:
         member = MemberId(request.match_info["member"])
         term, index = self._driver.acknowledged_by(member)
         # A joining master has no log yet.
-        new = self._config.member if self._driver.status().last_index == 0 else ""
+        new = ""
+        if self._driver.status().last_index == 0:
+            new = self._config.member
         peers = PeerStatus(new=new, heard=self._record.heard.get(member, ""), term=term, index=index)
         return web.Response(body=msgspec.json.encode(peers))
 
@@ -151,7 +153,9 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         missing = [
             f"master {config.members[one][0]} ({address})" for one, address in others.items() if one not in peers
         ]
-        waits = f" and waits for {', '.join(missing)}" if missing else ""
+        waits = ""
+        if missing:
+            waits = f" and waits for {', '.join(missing)}"
         return (
             f"master {config.master_id} is new{waits}: a new group starts once its masters have discovered each other"
         )

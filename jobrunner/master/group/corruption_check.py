@@ -35,7 +35,12 @@ PART_ROWS = 2048  # Encoding them takes about a millisecond.
 _COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
 _BY_PARTITION = ("running", "earlier", "faults", "corruptions")
 # Cost of one item of each kind, where a row of a stage costs 1.
-_REST_COST, _JOB_COST, _RECORD_COST, _ITEM_COST, _EVENT_COST, _LOCK_COST = 256, 64, 64, 16, 4, 4
+_REST_COST = 256
+_JOB_COST = 64
+_RECORD_COST = 64
+_ITEM_COST = 16
+_EVENT_COST = 4
+_LOCK_COST = 4
 
 
 class Cursor(NamedTuple):
@@ -63,7 +68,8 @@ def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cu
     The cursor wraps to START after the last row, or if the job of `start` no longer exists.
     """
     chunks: list[bytes] = []
-    budget, row = rows, start.row
+    budget = rows
+    row = start.row
     for source in _sources(state, start.source):
         done = 0
         for block in _blocks(state, source):
@@ -118,8 +124,11 @@ def _plain(item: tuple[Any, Any]) -> object:
 
 
 def _rest(state: MasterState) -> object:
-    sessions, locks, service = state.sessions, state.locks, state.service
-    keys, names = service.keys, service.names
+    sessions = state.sessions
+    locks = state.locks
+    service = state.service
+    keys = service.keys
+    names = service.names
     return (
         state.level, state.epoch, locks.last_token, list(state.jobs), list(state.active),
         list(sessions.live.values()), list(sessions.by_directory.items()), list(sessions.lost.items()),
@@ -181,7 +190,10 @@ def _rows(stage: Stage, winners: Mapping[int, Any], first: int, last: int) -> ob
     columns = [bytes(memoryview(getattr(stage, name))[first:last]) for name in _COLUMNS]
     by_partition = [getattr(stage, name) for name in _BY_PARTITION]
     found = [[(p, of[p]) for p in range(first, last) if p in of] if of else [] for of in (*by_partition, winners)]
-    reopened = stage.reopened[first:last] if last < len(stage.state) else stage.reopened[first:]
+    if last < len(stage.state):
+        reopened = stage.reopened[first:last]
+    else:
+        reopened = stage.reopened[first:]
     return columns, found, reopened
 
 
@@ -236,7 +248,8 @@ class CorruptionCheck:
         self._changed = True  # An entry was applied since the current round started.
         self._due = 0.0
         self._inconclusive = False  # In this round, a master did not respond or there was no majority.
-        self._again_at, self._pause_s = 0.0, check_s
+        self._again_at = 0.0
+        self._pause_s = check_s
         self.newest: StateHash | None = None
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:

@@ -45,7 +45,9 @@ class CorruptionMonitor:
         version = f"{importlib.import_module('jobrunner').__version__}/{VERSION}"
         self._member = member
         self._check = CorruptionCheck(member, version=version, check_s=check_s)
-        self._members, self._propose, self._fetch = members, propose, fetch
+        self._members = members
+        self._propose = propose
+        self._fetch = fetch
         self._running: asyncio.Task[None] | None = None
         self._undecided = False
 
@@ -62,8 +64,12 @@ class CorruptionMonitor:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         index = request.match_info["index"]
-        known = self._check.at(int(index)) if index.isascii() and index.isdigit() else None
-        return web.Response(status=404) if known is None else web.Response(body=msgspec.json.encode(known))
+        known = None
+        if index.isascii() and index.isdigit():
+            known = self._check.at(int(index))
+        if known is None:
+            return web.Response(status=404)
+        return web.Response(body=msgspec.json.encode(known))
 
     def tick(self, state: MasterState, now: float) -> None:
         if self._running is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:

@@ -163,7 +163,8 @@ class GroupMembership:
 
     async def _check_copies_remain(self, leaving: MemberId) -> None:
         """Raise Unavailable while too few of the other voters have copied the large blobs from a responsive one."""
-        status, settings = self._driver.status(), self._config.settings
+        status = self._driver.status()
+        settings = self._config.settings
         responsive = self._responsive(status, within_ms=settings.raft.election_ms)
         if leaving not in responsive or not self._is_voter(leaving):
             return
@@ -191,12 +192,17 @@ class GroupMembership:
         Only responses received from now on count, because a master may have just died. Without a quorum, the group
         could never commit again, not even to undo the change.
         """
-        section, commit_quorum = self._config.settings.raft, self._config.settings.cluster.commit_quorum
-        loop, responsive, needed, voters = asyncio.get_running_loop(), 0, 0, set[MemberId]()
+        section = self._config.settings.raft
+        commit_quorum = self._config.settings.cluster.commit_quorum
+        loop = asyncio.get_running_loop()
+        responsive = 0
+        needed = 0
+        voters = set[MemberId]()
         since = loop.time()
         while loop.time() - since < section.election_ms / 1000:
             await asyncio.sleep(section.heartbeat_ms / 1000)
-            status, waited_ms = self._driver.status(), (loop.time() - since) * 1000
+            status = self._driver.status()
+            waited_ms = (loop.time() - since) * 1000
             voters = change({one.id for one in status.members.voters})
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
             responsive = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
@@ -220,7 +226,8 @@ class GroupMembership:
 
         A transfer would fail, and each retry of it would block proposals for an election timeout.
         """
-        section, commit_quorum = self._config.settings.raft, self._config.settings.cluster.commit_quorum
+        section = self._config.settings.raft
+        commit_quorum = self._config.settings.cluster.commit_quorum
         loop = asyncio.get_running_loop()
         deadline = loop.time() + section.election_ms / 1000  # A new leader has not heard from its followers yet.
         while True:
@@ -248,11 +255,14 @@ class GroupMembership:
         if now - self._checked_at < _CHECK_S:
             return []
         self._checked_at = now
-        before, members = self._group, self._driver.status().members
+        before = self._group
+        members = self._driver.status().members
         if members.committed:
             self._group = master_list(members)
         self._replace_lost(now)
-        return group_changes(before, self._group) if before is not None and self._group is not None else []
+        if before is not None and self._group is not None:
+            return group_changes(before, self._group)
+        return []
 
     def _replace_lost(self, now: float) -> None:
         if self._replacing is not None:
@@ -279,7 +289,8 @@ class GroupMembership:
 
     async def _join(self) -> None:
         """Join the group as a learner, then request promotion unless another voter has this master id."""
-        config, others = self._config, self._others()
+        config = self._config
+        others = self._others()
         try:
             while True:
                 try:
@@ -305,7 +316,8 @@ class GroupMembership:
         """Detect whether this master was removed while it was down, in which case no peer would notify it."""
         while True:
             await asyncio.sleep(_ISOLATED_S)
-            config, status = self._config, self._driver.status()
+            config = self._config
+            status = self._driver.status()
             named = any(one.id == config.member for one in status.members.reachable)
             if named and status.leader is not None:
                 continue
@@ -363,10 +375,16 @@ def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[
         found = known.get(old.id)
         if found is None:
             continue
-        silent_s = led_s if found.responded_ms is None else found.responded_ms / 1000
+        if found.responded_ms is None:
+            silent_s = led_s
+        else:
+            silent_s = found.responded_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
             if new.master_id == old.master_id and new.id != old.id and new.id in known:
-                timeout_s = min(after_s, unresponsive_s) if new.address == old.address else after_s
+                if new.address == old.address:
+                    timeout_s = min(after_s, unresponsive_s)
+                else:
+                    timeout_s = after_s
                 responded = known[new.id].responded_ms
                 is_responsive = responded is not None and responded / 1000 < timeout_s
                 if silent_s >= timeout_s and is_responsive and known[new.id].caught_up:

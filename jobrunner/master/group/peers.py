@@ -57,7 +57,8 @@ class Roster:
         self._config = config
         self._links = links
         self._http = http
-        self._on_change, self._on_removed = on_change, on_removed
+        self._on_change = on_change
+        self._on_removed = on_removed
         # Recently removed members. They stay in `peers` for a while so that they learn of their removal.
         self._leaving: set[MemberId] = set()
         self._belonged = False  # True if this master has been a member at any time since it started.
@@ -106,14 +107,18 @@ class Roster:
     @property
     def own_address(self) -> str:
         peer = self.peers.get(self._config.member)
-        return peer.address if peer is not None else self._config.address
+        if peer is not None:
+            return peer.address
+        return self._config.address
 
     def address_of(self, member: MemberId | None) -> str:
         """Return the address of a member, or "" if it is not known."""
         if member is None:
             return ""
         peer = self.peers.get(member)
-        return peer.address if peer is not None else self._unknown_peers.get(member, ("", 0))[0]
+        if peer is not None:
+            return peer.address
+        return self._unknown_peers.get(member, ("", 0))[0]
 
     def master_id_of(self, address: str) -> int | None:
         return next((peer.master_id for peer in self.peers.values() if peer.address == address), None)
@@ -159,7 +164,16 @@ class Roster:
 
     async def _probe(self, member: MemberId, peer: PeerAddress) -> MasterInfo:
         known = self._infos.get(member)
-        info = MasterInfo(peer.master_id, member, peer.address, known.pid if known else None, "down", 0, 0, 0)
+        info = MasterInfo(
+            id=peer.master_id,
+            member=member,
+            address=peer.address,
+            pid=known.pid if known else None,
+            role="down",
+            epoch=0,
+            commit_index=0,
+            applied_index=0,
+        )
         timeout_s = self._config.settings.probe_timeout_s
         try:
             body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=timeout_s)

@@ -16,7 +16,8 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 
 _SCAN_S = 0.1  # Interval between scans of all jobs.
-_RECHECK_S_MIN, _RECHECK_S_MAX = 1.0, 60.0
+_RECHECK_S_MIN = 1.0
+_RECHECK_S_MAX = 60.0
 _BACKOFF = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
 
 
@@ -28,7 +29,8 @@ class _Timer(msgspec.Struct):
 
 class AccessWatch:
     def __init__(self, capacity: WorkerCapacity, health: WorkerHealth) -> None:
-        self._capacity, self._health = capacity, health
+        self._capacity = capacity
+        self._health = health
         self._timers: dict[JobId, _Timer] = {}
         self._scan_at = 0.0
 
@@ -58,23 +60,25 @@ class AccessWatch:
 
 
 def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float) -> AnyCommand | None:
-    needed, denied = access.unmet_requirement(state, job), job.exclusions.denied
+    needed = access.unmet_requirement(state, job)
+    denied = job.exclusions.denied
     should_recheck = any(not worker.may_retry for worker in denied.values())
     if needed is None:
-        timer.stranded_at, pause_s = None, _RECHECK_S_MAX
+        timer.stranded_at = None
+        pause_s = _RECHECK_S_MAX
     else:
         if timer.stranded_at is None:
             timer.stranded_at = timer.checked_at = now
         waited_s = now - timer.stranded_at
         pause_s = min(_RECHECK_S_MAX, max(_RECHECK_S_MIN, waited_s * _BACKOFF))
         if access.has_network_retries(job, needed):
-            should_recheck, pause_s = (
-                True,
-                min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6)),
-            )
+            should_recheck = True
+            pause_s = min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6))
         elif waited_s * 1000 >= access.stranded_timeout_ms(state, job, needed):
             # Stop rechecking: on a hung mount the checks would overlap, so one would always be running.
-            return None if _is_retrying(job) else GiveUp(job.submit.job, job.phase)
+            if _is_retrying(job):
+                return None
+            return GiveUp(job.submit.job, job.phase)
     if not should_recheck or now - timer.checked_at < pause_s:
         return None
     timer.checked_at = now

@@ -84,7 +84,8 @@ def follow_up_commands(
             placer.place_set_up(command.job, worker())
             yield f"{TaskKind.SETUP} {command.job.job}", Assign(placer.placements)
     elif isinstance(command, EndAttempts):
-        placer, set_up = None, set[JobId]()
+        placer = None
+        set_up = set[JobId]()
         for job, stage in _completed_stages(state, command):
             if stage.spec.kind == TaskKind.SETUP and job.phase == JobPhase.QUEUED:
                 set_up.add(job.submit.job)
@@ -97,7 +98,10 @@ def follow_up_commands(
             if may_assign:
                 placer = placer or new_placer()
                 if opened := _stages_opened_by(job, stage):
-                    slots = 0 if stage.spec.kind in COMMIT_KINDS else _count_ending(command, job, stage)
+                    if stage.spec.kind in COMMIT_KINDS:
+                        slots = 0
+                    else:
+                        slots = _count_ending(command, job, stage)
                     placer.open_stages(job, opened, slots)
         if placer is not None and placer.place_all():  # Other jobs get the remaining capacity.
             yield "assign", Assign(placer.placements)
@@ -131,8 +135,13 @@ def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
     """Return the stages that become runnable when `stage` completes."""
     if stage.spec.kind == TaskKind.SETUP:
         opened = [first for first in job.stages.values() if not first.spec.edges]
-        return [first for first in opened if first.open_count] if job.phase == JobPhase.QUEUED else []
-    readers = job.readers(stage.spec.name) if job.phase == JobPhase.RUNNING else []
+        if job.phase == JobPhase.QUEUED:
+            return [first for first in opened if first.open_count]
+        return []
+    if job.phase == JobPhase.RUNNING:
+        readers = job.readers(stage.spec.name)
+    else:
+        readers = []
     return [one for one in readers if all(parent is stage or parent.complete for parent in job.parents(one))]
 
 
@@ -294,18 +303,21 @@ class Controller:
 
         This must happen in the tick, which may be the first thing to run after the process resumes.
         """
-        gap, self._ticked_at = now - self._ticked_at, now
+        gap = now - self._ticked_at
+        self._ticked_at = now
         if gap > self._limits.gap_s:
             self.leases.add_gap(gap)
             self.lock_timers.add_gap(gap)
 
     def _track_sessions(self, state: MasterState, now: float) -> None:
         """Add new sessions to the per-worker caches and drop ended ones."""
-        seen, version = self._sessions_seen, state.assigned.sessions_version
+        seen = self._sessions_seen
+        version = state.assigned.sessions_version
         if seen is not None and seen[0] is state.assigned and seen[1] == version:
             return
         self._sessions_seen = (state.assigned, version)
-        live, times = state.sessions.live, self._limits.settings.session
+        live = state.sessions.live
+        times = self._limits.settings.session
         self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms_of(times, len(live)) / times.heartbeat_ms
         self.leases.follow(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
@@ -320,7 +332,8 @@ class Controller:
 
     def _reconcile(self, state: MasterState, drops: Drops, now: float) -> list[Instruct]:
         """Reconcile the workers that have changed, and refresh their cache entries."""
-        changed, self._changed = self._changed | state.assigned.changed, {}
+        changed = self._changed | state.assigned.changed
+        self._changed = {}
         state.assigned.changed.clear()
         instructs = []
         for id in changed:
@@ -403,7 +416,10 @@ class Controller:
         """
         if not self._crowded:
             return []
-        count_max = self._limits.placements_max if next else sum(self._capacity.free_slots().values())
+        if next:
+            count_max = self._limits.placements_max
+        else:
+            count_max = sum(self._capacity.free_slots().values())
         movable: list[Token] = []
         for id in self._crowded if count_max else ():
             if id in state.assigned.waiting:
@@ -426,9 +442,16 @@ class Controller:
 
     def _placer(self, state: MasterState, now: float) -> Placer:
         return Placer(
-            state, self._capacity, self._watch, self._sharing, self._failures, self._locator, self._prefetch_depth,
-            now=now, placements_max=self._limits.placements_max,
-        )  # fmt: skip
+            state=state,
+            capacity=self._capacity,
+            watch=self._watch,
+            memory=self._sharing,
+            failures=self._failures,
+            locator=self._locator,
+            attempts_ahead=self._prefetch_depth,
+            now=now,
+            placements_max=self._limits.placements_max,
+        )
 
     def _placer_after(self, state: MasterState, command: AnyCommand, now: float) -> Placer:
         """Return a Placer that assumes `command` has been applied."""

@@ -55,7 +55,9 @@ class RateLimits:
     def throttling(self, job: JobId, now: float) -> Throttling | None:
         """Return the current period in which a rate limit holds the job back, if any."""
         known = self._throttled.get(job)
-        return known if known is not None and now < known.until else None
+        if known is not None and now < known.until:
+            return known
+        return None
 
     def throttled(self, now: float) -> set[JobId]:
         return {job for job in self._throttled if self.throttling(job, now)}

@@ -63,8 +63,13 @@ class WorkerReconciler(msgspec.Struct):
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, epoch: Epoch) -> None:
         self.heard = True
-        received = heartbeat.sequence if heartbeat.epoch == epoch else 0
-        self.unacked_heartbeats = self.unacked_heartbeats + 1 if received < self.sequence else 0
+        received = 0
+        if heartbeat.epoch == epoch:
+            received = heartbeat.sequence
+        if received < self.sequence:
+            self.unacked_heartbeats = self.unacked_heartbeats + 1
+        else:
+            self.unacked_heartbeats = 0
         self.received = received
         self.held = {held.token: held for held in heartbeat.held}
         self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running}
@@ -148,7 +153,14 @@ class WorkerReconciler(msgspec.Struct):
         if not items and not wants_heartbeat:
             return None
         self.sequence = sequence
-        return Instruct(epoch, session, sequence, items, self.void, wants_heartbeat)
+        return Instruct(
+            epoch=epoch,
+            session=session,
+            sequence=sequence,
+            items=items,
+            void=self.void,
+            wants_heartbeat=wants_heartbeat,
+        )
 
     def _forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
         forgettable = state.assigned.forgettable.get(session, {})

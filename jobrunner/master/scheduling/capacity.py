@@ -39,7 +39,9 @@ def workers_to_avoid(
 ) -> set[SessionId]:
     """Return the `barred` workers, plus those on which the task has `failed` unless no other worker remains."""
     has_other = bool(failed) and any(id not in failed and id not in barred for id in among)
-    return failed | barred if has_other else set(barred)
+    if has_other:
+        return failed | barred
+    return set(barred)
 
 
 class HeldWorker(msgspec.Struct, frozen=True):
@@ -90,7 +92,9 @@ class WorkerCapacity:
 
     def attempts(self, id: SessionId) -> int:
         used = self.free.get(id)
-        return self.full[id] if used is None else used
+        if used is None:
+            return self.full[id]
+        return used
 
 
 class LeastLoaded:
@@ -101,7 +105,9 @@ class LeastLoaded:
 
     def __init__(self, capacity: WorkerCapacity, depth: int, runs_short: Callable[[SessionId], bool]) -> None:
         """Queue attempts only on workers for which `runs_short` is true; others may have no free slot for hours."""
-        self._capacity, self._depth, self._has_short_attempt = capacity, depth, runs_short
+        self._capacity = capacity
+        self._depth = depth
+        self._has_short_attempt = runs_short
         self.fills = False  # When no slot is free, fill one worker's queue before starting on the next.
         slots_of = capacity.slots_of
         self._heap = [(used - slots_of[id], id) for id, used in capacity.free.items()]
@@ -130,7 +136,9 @@ class LeastLoaded:
 
         The worker `first` is preferred if it has a free slot.
         """
-        heap, capacity, passed = self._heap, self._capacity, []
+        heap = self._heap
+        capacity = self._capacity
+        passed = []
         if first in capacity.free and first not in capacity.held and not (refuses is not None and refuses(first)):
             capacity.update(first, capacity.slots_of[first], capacity.free[first] + 1)  # `heap` is updated lazily.
             return first
@@ -140,7 +148,8 @@ class LeastLoaded:
             if id in capacity.held:
                 heappop(heap)
                 continue
-            slots, used = capacity.slots_of[id], capacity.attempts(id)
+            slots = capacity.slots_of[id]
+            used = capacity.attempts(id)
             most = prefetch_limit(slots, self._depth)
             if used - slots != over:  # Another selector placed an attempt on this worker.
                 if used - slots < most:
@@ -193,10 +202,8 @@ def unfit_workers(
     barred = barred_workers(job, stage, partition)
     if not (job.losses and job.runs_alone(stage, partition)):
         return barred
-    sessions, resources = (
-        state.sessions.by_directory,
-        task_resource_request(job, stage, partition, state.assigned.shapes),
-    )
+    sessions = state.sessions.by_directory
+    resources = task_resource_request(job, stage, partition, state.assigned.shapes)
     lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
     fitting = (id for id in capacity.slots_of if slots_for(resources, state.assigned.shape_of(id)))
     return workers_to_avoid(lost, among=fitting, barred=barred)
@@ -206,7 +213,9 @@ class FittingWorkers:
     """A selector for the wide tasks of one tick. It keeps one heap per worker shape, ordered by free slots."""
 
     def __init__(self, state: MasterState, capacity: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
-        self._state, self._capacity, self._is_overdue = state, capacity, is_overdue
+        self._state = state
+        self._capacity = capacity
+        self._is_overdue = is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._gpus: dict[SessionId, int] = {}  # GPUs allocated in this tick.
         self.served: set[JobId] = set()  # Jobs that got a wide task placed in this tick.
@@ -222,7 +231,9 @@ class FittingWorkers:
         """
         for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Save large workers for large tasks.
             slots = slots_for(resources, shape)
-            id = self._take_of(shape, slots, resources.gpus, refuses) if 0 < slots <= slots_max else None
+            id = None
+            if 0 < slots <= slots_max:
+                id = self._take_of(shape, slots, resources.gpus, refuses)
             if id is not None:
                 self._give(id, slots, resources.gpus)
                 return id, slots
@@ -240,7 +251,9 @@ class FittingWorkers:
         return slots
 
     def _take_of(self, shape: WorkerShape, slots: int, gpus: int, refuses: Refuses) -> SessionId | None:
-        heap, passed, chosen = self._heap(shape, has_gpus=gpus > 0), [], None
+        heap = self._heap(shape, has_gpus=gpus > 0)
+        passed = []
+        chosen = None
         while heap and chosen is None:
             over, id = heap[0]
             now = self._capacity.attempts(id) - shape[0]
@@ -284,7 +297,8 @@ class FittingWorkers:
         self, task: HeldWorker, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]
     ) -> None:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
-        held, assigned = self._capacity.held, self._state.assigned
+        held = self._capacity.held
+        assigned = self._state.assigned
         widths = {shape: slots_for(resources, shape) for shape in assigned.shapes}
         self.wanted[task.job] = max(widths.values(), default=0)
         if self._is_overdue(task.job):
@@ -325,7 +339,9 @@ class FittingWorkers:
         placed = []
         for id, task in list(self._capacity.held.items()):
             resources = self._assignable_request(task, id)
-            slots = slots_for(resources, self._state.assigned.shape_of(id)) if resources is not None else 0
+            slots = 0
+            if resources is not None:
+                slots = slots_for(resources, self._state.assigned.shape_of(id))
             if resources is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._capacity.held[id]
             elif slots <= self._capacity.slots_of[id] - self._capacity.attempts(
@@ -341,7 +357,9 @@ class FittingWorkers:
     def _assignable_request(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
         """Return a task's resource request, or None if the task cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
-        stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None) if job else None
+        stage = None
+        if job:
+            stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None)
         if job is None or stage is None or stage.state_of(task.partition) != TaskState.OPEN:
             return None
         if task.partition in job.held_back(stage) or id in barred_workers(job, stage, task.partition):

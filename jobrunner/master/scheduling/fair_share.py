@@ -113,7 +113,9 @@ class SharingRules(msgspec.Struct, frozen=True):
     def slots_max(self, queue: str, slots: int) -> float:
         """Return a queue's slot limit in a cluster with `slots` slots."""
         share = self.of(queue).share_max
-        return inf if share >= 1 else max(1, int(share * slots))
+        if share >= 1:
+            return inf
+        return max(1, int(share * slots))
 
 
 _SHARE_MIN = 0.01  # The share of a queue when the others add up to the whole cluster.
@@ -154,7 +156,8 @@ class UsageHistory:
         factor = self.factor(now)
         if factor > _RESCALE_AT:
             self.used = {key: used / factor for key, used in self.used.items()}
-            self._began, factor = now, 1.0
+            self._began = now
+            factor = 1.0
         for key in (submit.job, (submit.queue, submit.user), submit.queue):
             self.used[key] = self.used.get(key, 0.0) + seconds * factor
 
@@ -216,7 +219,9 @@ class SlotLimits:
     """Job and queue slot limits for attempts that are placed outside a FairOrder."""
 
     def __init__(self, counts: SlotCounts, rules: SharingRules, slots: int) -> None:
-        self._counts, self._rules, self._slots = counts, rules, slots
+        self._counts = counts
+        self._rules = rules
+        self._slots = slots
         self.given = SlotCounts()  # Slots that are not in the state yet.
 
     def allows(self, job: JobRecord, slots: int) -> bool:
@@ -246,7 +251,11 @@ class FairOrder:
 
         With `once`, each job gets a single slot and aging is disabled.
         """
-        self._counts, self._memory, self._slots, self._now, self._once = counts, memory, slots, now, once
+        self._counts = counts
+        self._memory = memory
+        self._slots = slots
+        self._now = now
+        self._once = once
         self._factor = memory.factor(now)
         self._waits_since: dict[Hashable, float] = {}
         queues: dict[str, Claimant] = {}
@@ -270,18 +279,34 @@ class FairOrder:
         self._heap = [(queue.turn, queue) for queue in queues.values() if queue.slots < queue.slots_max]
         self._order(_ROOT, self._heap)
         if not once:
-            memory.waits_since, memory.reserved = self._waits_since, {}
+            memory.waits_since = self._waits_since
+            memory.reserved = {}
 
     def _queue(self, name: str, number: int) -> Claimant:
         rule = self._memory.rules.of(name)
-        most = inf if self._once else self._memory.rules.slots_max(name, self._slots)
+        if self._once:
+            most = inf
+        else:
+            most = self._memory.rules.slots_max(name, self._slots)
         return Claimant(
-            name, number, self._counts.queues.get(name, 0), most, rule.weight, self._used(name, rule.weight)
+            key=name,
+            number=number,
+            slots=self._counts.queues.get(name, 0),
+            slots_max=most,
+            weight=rule.weight,
+            used=self._used(name, rule.weight),
         )
 
     def _user(self, submit: SubmitJob, number: int) -> Claimant:
         key = submit.queue, submit.user
-        return Claimant(key, number, self._counts.users.get(key, 0), inf, 1.0, self._used(key, 1.0))
+        return Claimant(
+            key=key,
+            number=number,
+            slots=self._counts.users.get(key, 0),
+            slots_max=inf,
+            weight=1.0,
+            used=self._used(key, 1.0),
+        )
 
     def _job(self, open: OpenJob) -> Claimant:
         submit = open.job.submit
@@ -289,9 +314,18 @@ class FairOrder:
         most = slots + 1 if self._once else inf
         weight = PRIORITY_WEIGHTS[submit.priority]
         if submit.slots_max and not self._once:  # Queued attempts may get a slot at any time.
-            slots, most = _assigned_slots(open.job), submit.slots_max
+            slots = _assigned_slots(open.job)
+            most = submit.slots_max
         used = int(self._memory.used.get(submit.job, 0.0) / self._factor)
-        return Claimant(submit.job, open.number, slots, most, weight, (used.bit_length() + 3) // 4, open)
+        return Claimant(
+            key=submit.job,
+            number=open.number,
+            slots=slots,
+            slots_max=most,
+            weight=weight,
+            used=(used.bit_length() + 3) // 4,
+            job=open,
+        )
 
     def _used(self, key: Hashable, weight: float) -> float:
         return self._memory.used.get(key, 0.0) / weight
@@ -301,12 +335,15 @@ class FairOrder:
         if self._once:
             heapify(heap)
             return
-        before, oldest, since = self._memory.waits_since, -1, self._now - self._memory.rules.aging_s
+        before = self._memory.waits_since
+        oldest = -1
+        since = self._now - self._memory.rules.aging_s
         for position, (_, claimant) in enumerate(heap):
             if not claimant.slots:
                 at = self._waits_since[claimant.key] = before.get(claimant.key, self._now)
                 if at <= since and (at < since or oldest < 0):
-                    oldest, since = position, at
+                    oldest = position
+                    since = at
         if oldest >= 0 and self._memory.aged_at.get(parent, -inf) <= self._now - self._memory.rules.aging_s:
             claimant = heap[oldest][1]
             heap[oldest] = ((0.0, 0.0, claimant.number), claimant)
@@ -314,7 +351,9 @@ class FairOrder:
 
     def first(self) -> Claimant | None:
         """Return the job that gets the next slot."""
-        return self._heap[0][1].heap[0][1].heap[0][1] if self._heap else None
+        if not self._heap:
+            return None
+        return self._heap[0][1].heap[0][1].heap[0][1]
 
     @property
     def is_decided(self) -> bool:

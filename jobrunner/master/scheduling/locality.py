@@ -101,7 +101,9 @@ class MapWindow:
     """A stage's next open maps by host, in reverse order. Some may have been assigned since."""
 
     def __init__(self, stage: Stage, locations: SplitLocations) -> None:
-        self._stage, self._started, self._open = stage, stage.started - stage.speculative_started, stage.open_count
+        self._stage = stage
+        self._started = stage.started - stage.speculative_started
+        self._open = stage.open_count
         self.by_host: dict[DataHost, list[int]] = {}
         self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The same lists; None when stale.
         for partition in reversed(stage.next_open(WINDOW)):
@@ -129,7 +131,8 @@ class HostDirectory:
         """Refresh the index if sessions have started or ended."""
         if self._version == state.assigned.sessions_version:
             return
-        self._version, self._workers = state.assigned.sessions_version, {}
+        self._version = state.assigned.sessions_version
+        self._workers = {}
         self._keys = {id: self._keys.get(id) or worker_keys(session) for id, session in state.sessions.live.items()}
         for id, keys in self._keys.items():
             for key in keys:
@@ -167,7 +170,11 @@ class DataLocalMaps:
         self, state: MasterState, job: JobRecord, stage: Stage, hosts: HostDirectory, capacity: WorkerCapacity,
         fitting: FittingWorkers, failures: Failures,
     ) -> None:  # fmt: skip
-        self._state, self._job, self._hosts, self._capacity, self._fitting = state, job, hosts, capacity, fitting
+        self._state = state
+        self._job = job
+        self._hosts = hosts
+        self._capacity = capacity
+        self._fitting = fitting
         self._failures = failures
         self._placed: set[int] = set()
         self._stage = stage
@@ -264,7 +271,8 @@ class DataLocalMaps:
 
     def _take_task(self, partition: int, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
-        capacity, fitting = self._capacity, self._fitting
+        capacity = self._capacity
+        fitting = self._fitting
         resources = fitting.resource_request_of(self._job, self._stage, partition)
         near = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
         able = (id for id in capacity.slots_of if slots_for(resources, self._state.assigned.shape_of(id)))
@@ -275,7 +283,9 @@ class DataLocalMaps:
                 return partition, id, slots
         if candidates is not None:
             chosen = candidates.take(avoided.__contains__)
-            return None if chosen is None else (partition, chosen, 1)
+            if chosen is None:
+                return None
+            return (partition, chosen, 1)
         if found := fitting.take(resources, slots_max, avoided.__contains__):
             return partition, *found
         if not self._has_held:

@@ -37,7 +37,9 @@ class Preemptor:
     """The preemption policy, which tracks how long each job has been below its share."""
 
     def __init__(self, capacity: WorkerCapacity, memory: UsageHistory, failures: FailureTracker) -> None:
-        self._capacity, self._memory, self._failures = capacity, memory, failures
+        self._capacity = capacity
+        self._memory = memory
+        self._failures = failures
         self._below_since: dict[JobId, float] = {}
         self._search_at = -inf
 
@@ -53,7 +55,9 @@ class Preemptor:
         if not taken:
             return None
         tokens = dict.fromkeys(token for tokens in taken.values() for token in tokens)
-        others = f", like {len(taken) - 1} more" if len(taken) > 1 else ""
+        others = ""
+        if len(taken) > 1:
+            others = f", like {len(taken) - 1} more"
         return DropAttempts(list(tokens), EndCause.PREEMPTED, f"job {next(iter(taken))} was below its share{others}")
 
 
@@ -68,7 +72,10 @@ class VictimSearch:
     def __init__(
         self, state: MasterState, capacity: WorkerCapacity, memory: UsageHistory, failures: FailureTracker
     ) -> None:
-        self._state, self._capacity, self._memory, self._failures = state, capacity, memory, failures
+        self._state = state
+        self._capacity = capacity
+        self._memory = memory
+        self._failures = failures
         self._slots: Counter[_Path] = Counter()
         self._weights: dict[_Path, float] = {}
         self._members: dict[_Path, list[_Path]] = {}  # Children of the cluster, each queue and each user.
@@ -136,7 +143,8 @@ class VictimSearch:
 
     def _may_have(self, job: JobRecord, more: int) -> bool:
         """Return whether a job may take more slots, excluding those reserved for wide tasks ahead of it."""
-        queue, reserved = job.submit.queue, self._memory.reserved_before(job.submit)
+        queue = job.submit.queue
+        reserved = self._memory.reserved_before(job.submit)
         if reserved and self._slots[queue,] + reserved + more > self._queue_slots_max(job):
             return False
         return more <= slots_left(used=self._slots[_paths_of(job)[-1]], limit=job.submit.slots_max or inf)
@@ -165,14 +173,16 @@ class VictimSearch:
 
     def _make_space(self, job: JobRecord) -> list[Token] | None:
         """Return the attempts to preempt for a job's next task, or None if no capacity can be freed."""
-        id, shapes = job.submit.job, self._state.assigned.shapes
+        id = job.submit.job
+        shapes = self._state.assigned.shapes
         if self._open[id] <= 0:  # The task is queued, possibly not at the worker that will have the free slot.
-            tokens = (
-                None
-                if needs_extra_resources(job, shapes) or job.exclusions.has_any
-                else self._free_one_slot(job, set())
-            )
-            return None if tokens is None else [self._ahead[id].pop(), *tokens]
+            if needs_extra_resources(job, shapes) or job.exclusions.has_any:
+                tokens = None
+            else:
+                tokens = self._free_one_slot(job, set())
+            if tokens is None:
+                return None
+            return [self._ahead[id].pop(), *tokens]
         stage = job.open_stages()[0]
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
@@ -204,7 +214,8 @@ class VictimSearch:
         victims = self._find_victims(job, resources, avoided)
         if not victims:
             return None
-        tokens, session = self._take(victims), victims[0].session
+        tokens = self._take(victims)
+        session = victims[0].session
         self._capacity.held = {id: held for id, held in self._capacity.held.items() if held.job != task.job} | {
             session: task
         }
@@ -249,7 +260,8 @@ class VictimSearch:
         freed = sum(one.size.slots for one in victims if self._state.jobs[one.attempt.job].submit.queue == queue)
         if slots > slots_left(used=self._slots[queue,] - freed, limit=self._queue_slots_max(job)):
             return False
-        assigned, session = self._state.assigned, victims[0].session
+        assigned = self._state.assigned
+        session = victims[0].session
         ending = [*victims, *(assigned.by_token[token] for token in assigned.waiting.get(session, ()))]
         all_slots, capacity = assigned.shape_of(session)
         free_slots = all_slots - assigned.tasks[session] + sum(one.size.slots for one in ending)
@@ -274,7 +286,8 @@ class VictimSearch:
             for member in self._most_over_share_first(path):
                 yield from self._attempts_of(member)
             return
-        id, assigned = JobId(path[-1]), self._state.assigned
+        id = JobId(path[-1])
+        assigned = self._state.assigned
         if id not in self._running:
             attempts = (one for stage in self._state.jobs[id].stages.values() for one in stage.attempts())
             begun = (one for one in attempts if not assigned.follows(one))

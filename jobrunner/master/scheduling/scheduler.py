@@ -69,7 +69,10 @@ def is_tiny(job: SubmitJob, free_slots: int, *, others_are_free: bool) -> bool:
     if not is_chain(job.stages):  # A chained attempt waits for exactly one other.
         return False
     tasks = [spec.tasks for spec in job.stages]
-    few = _FEW_REDUCES if others_are_free else _FEW_REDUCES + 1
+    if others_are_free:
+        few = _FEW_REDUCES
+    else:
+        few = _FEW_REDUCES + 1
     reduces_max = min(max(few, free_slots), CHAINED_MAX)
     return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.resources == ResourceRequest()
 
@@ -86,7 +89,8 @@ def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
 # --- scheduler -------------------------------------------------------------------------------------------------------
 
 TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
-_BACKOFF_S, _BACKOFF_S_MAX = 0.1, 5.0
+_BACKOFF_S = 0.1
+_BACKOFF_S_MAX = 5.0
 
 
 class TaskFailures(msgspec.Struct):
@@ -118,7 +122,9 @@ class FailureTracker:
 
     def of(self, job: JobId, stage: StageName, partition: int) -> TaskFailures | None:
         tasks = self._jobs.get(job)
-        return tasks.get((stage, partition)) if tasks else None
+        if not tasks:
+            return None
+        return tasks.get((stage, partition))
 
     def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
         """Return the workers on which each task has failed."""
@@ -141,7 +147,8 @@ class OpenTasks:
     """A cursor over a job's assignable tasks, in scheduling order."""
 
     def __init__(self, job: JobRecord, stages: list[Stage]) -> None:
-        self._job, self._stages = job, iter(stages)
+        self._job = job
+        self._stages = iter(stages)
         self.stage: Stage | None = next(self._stages, None)
         self._tasks: list[int] = []
         self._position = self._requested = 0
@@ -189,9 +196,14 @@ class Placer:
         now: float,
         placements_max: int,
     ) -> None:
-        self._state, self._capacity, self._watch, self._memory = state, capacity, watch, memory
-        self._failures, self._locator = failures, locator
-        self._prefetch_depth, self._now = attempts_ahead, now
+        self._state = state
+        self._capacity = capacity
+        self._watch = watch
+        self._memory = memory
+        self._failures = failures
+        self._locator = locator
+        self._prefetch_depth = attempts_ahead
+        self._now = now
         self._max = placements_max
         self._candidates: dict[int, LeastLoaded] = {}  # By depth.
         self._fitting = FittingWorkers(state, capacity, lambda job: memory.is_overdue(job, now))
@@ -225,7 +237,10 @@ class Placer:
         """
         id = job.submit.job
         known = self._watch.open.get(id)
-        number = known.number if known else self._watch.newest + 1 + len(self._opened)
+        if known:
+            number = known.number
+        else:
+            number = self._watch.newest + 1 + len(self._opened)
         self._opened[id] = OpenJob(number, job, stages)
         tasks = self._tasks[id] = OpenTasks(job, stages)
         while slots > 0 and not self._needs_extra_resources(job) and self._place(job, tasks, 0, slots):
@@ -254,7 +269,10 @@ class Placer:
             if self._needs_extra_resources(job):
                 self._serve_sized(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
-            depth = 0 if order.is_capped else self._prefetch_depth(job, tasks.stage)
+            if order.is_capped:
+                depth = 0
+            else:
+                depth = self._prefetch_depth(job, tasks.stage)
             if order.is_decided and may_wait and not order.is_capped:
                 self._place_rest(job, tasks, depth)
                 return
@@ -311,16 +329,15 @@ class Placer:
         """
         if tasks.stage is not None and tasks.stage.spec.locations:
             return self._place_map(job, tasks, None, most)
-        id, holds = job.submit.job, False
+        id = job.submit.job
+        holds = False
         while (partition := tasks.next()) is not None and tasks.passed < _PASSED_MAX:
             assert tasks.stage is not None
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
                 return self._place_map(job, tasks, None, most)
             name = tasks.stage.spec.name
-            resources, failed = (
-                self._fitting.resource_request_of(job, tasks.stage, partition),
-                self._failures.of(id, name, partition),
-            )
+            resources = self._fitting.resource_request_of(job, tasks.stage, partition)
+            failed = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
             taken = self._fitting.take(resources, most, self._refuses(failed, barred))
             if taken is None and failed is not None:  # The other workers may all be too small.
@@ -366,11 +383,13 @@ class Placer:
         """Return whether a worker is running a short attempt or was assigned one in this tick."""
         if id in self._with_short:
             return True
-        new, self._placements_seen = self.placements[self._placements_seen :], len(self.placements)
+        new = self.placements[self._placements_seen :]
+        self._placements_seen = len(self.placements)
         self._with_short.update(
             one.session for one in new if one.session not in self._with_short and self._is_short(one)
         )
-        waiting, assigned = self._state.assigned.waiting.get(id, ()), self._state.assigned.by_session[id]
+        waiting = self._state.assigned.waiting.get(id, ())
+        assigned = self._state.assigned.by_session[id]
         if any(token not in waiting and self._is_short(one.attempt) for token, one in assigned.items()):
             self._with_short.add(id)
         return id in self._with_short
@@ -382,7 +401,8 @@ class Placer:
 
     def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
         """Place a job's next task. Return False if there is no task or no capacity."""
-        candidates, id = self._candidates_for(depth), job.submit.job
+        candidates = self._candidates_for(depth)
+        id = job.submit.job
         if tasks.stage is not None and tasks.stage.spec.locations:
             return bool(candidates and self._place_map(job, tasks, candidates, inf))
         failing = self._failures.count_of(id)
@@ -393,11 +413,15 @@ class Placer:
             if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
                 tasks.passed += 1
                 continue
-            failed = self._failures.of(id, tasks.stage.spec.name, partition) if failing else None
+            failed = None
+            if failing:
+                failed = self._failures.of(id, tasks.stage.spec.name, partition)
             refuses = None
             if failed is not None or job.exclusions.has_any:
                 refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
-            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
+            nearest = None
+            if tasks.stage.spec.edges:
+                nearest = self._locator.nearest(job, tasks.stage, partition)
             session = candidates.take(refuses, first=nearest)
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
@@ -414,12 +438,15 @@ class Placer:
     def _place_map(self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoaded | None, most: float) -> int:
         """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
         assert tasks.stage is not None
-        id, stage, name = job.submit.job, tasks.stage, tasks.stage.spec.name
+        id = job.submit.job
+        stage = tasks.stage
+        name = tasks.stage.spec.name
         maps = self._data_local.get((id, name))
         if maps is None:
             from jobrunner.master.scheduling.locality import DataLocalMaps  # Not needed on single-host clusters.
 
-            hosts, failures = self._locator.hosts(self._state), self._failures.of_stage(id, name)
+            hosts = self._locator.hosts(self._state)
+            failures = self._failures.of_stage(id, name)
             maps = DataLocalMaps(self._state, job, stage, hosts, self._capacity, self._fitting, failures)
             self._data_local[id, name] = maps
         taken = maps.take(candidates, most)
@@ -439,10 +466,12 @@ class Placer:
 
     def _begin_jobs(self) -> None:
         """Set up the next jobs in fair-share order."""
-        state, set_ups = self._state, self._state.assigned.set_ups
+        state = self._state
+        set_ups = self._state.assigned.set_ups
         if len(state.queued) == len(set_ups):
             return
-        allowance, queues = self._capacity_for_jobs(), list(state.setup_queues.items())
+        allowance = self._capacity_for_jobs()
+        queues = list(state.setup_queues.items())
         if allowance <= 0:  # A queue with no started job may still start one, up to a limit.
             begun = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
             queues = [(name, queue) for name, queue in queues if name not in begun]
@@ -454,7 +483,8 @@ class Placer:
             for number, (_, queue) in enumerate(queues)
             for position, job in enumerate(islice(filter(self._may_set_up, queue.values()), max(0, allowance)))
         ]
-        counts, slots = state.assigned.slots, self._capacity.slots
+        counts = state.assigned.slots
+        slots = self._capacity.slots
         order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)
         while allowance > 0 and (first := order.first()) is not None:
             assert first.job is not None
@@ -477,12 +507,14 @@ class Placer:
         """
         if any(spec.locations for spec in job.stages) and self._locator.hosts(self._state).has_several:
             return  # The map should run on the host that stores its input.
-        set_up, capacity = self.placements[-1], self._capacity
+        set_up = self.placements[-1]
+        capacity = self._capacity
         is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
         is_free = set_up.session in capacity.free and set_up.session not in capacity.held
         if not is_free or is_capped or self._watch.open:
             return
-        slots, used = capacity.slots_of[set_up.session], capacity.free[set_up.session]
+        slots = capacity.slots_of[set_up.session]
+        used = capacity.free[set_up.session]
         if is_tiny(job, slots - used, others_are_free=len(capacity.free) > 1):
             self.placements += chained_after(set_up, job)
             capacity.update(set_up.session, slots, used + 1)
@@ -500,7 +532,8 @@ class Placer:
 
     def _capacity_for_jobs(self) -> int:
         """Return how many more jobs may be set up now."""
-        workers, set_ups = len(self._capacity.slots_of), len(self._state.assigned.set_ups)
+        workers = len(self._capacity.slots_of)
+        set_ups = len(self._state.assigned.set_ups)
         ready = len(self._watch.fresh) + set_ups
         return min(JOBS_AHEAD * workers - ready, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
 
@@ -511,7 +544,8 @@ class Placer:
 
     def _place_commit_task(self, job: JobRecord, stage: Stage) -> bool:
         """Place a commit task on the least loaded eligible worker. Return False if there is none."""
-        failed, by_session = self._failures.of(job.submit.job, stage.spec.name, 0), self._state.assigned.by_session
+        failed = self._failures.of(job.submit.job, stage.spec.name, 0)
+        by_session = self._state.assigned.by_session
         if not self._commit_places:
             self._commit_places = [(len(by_session[id]), id) for id in self._capacity.slots_of]
             heapify(self._commit_places)
@@ -531,5 +565,8 @@ class Placer:
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
         """Return the workers on the hosts of the job's first split, which may have access when others do not."""
         blob = next((stage.spec.locations for stage in job.split_stages if stage.spec.locations), None)
-        hosts = self._state.blobs.locations(blob).of(0) if blob else []
+        if blob:
+            hosts = self._state.blobs.locations(blob).of(0)
+        else:
+            hosts = []
         return {id for host in hosts for id in self._locator.hosts(self._state).workers_on(host)}

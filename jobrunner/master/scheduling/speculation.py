@@ -68,7 +68,9 @@ class StragglerFinder:
         """Identify a worker's stragglers. `slowdown` is its typical run time relative to other workers."""
         for token, run_ms in self._long.get(session, {}).items():
             running = state.assigned.by_token.get(token)
-            times = self._slowdown(state, running, run_ms) * max(1.0, slowdown) if running is not None else 0.0
+            times = 0.0
+            if running is not None:
+                times = self._slowdown(state, running, run_ms) * max(1.0, slowdown)
             if times >= SLOW_FACTOR:
                 self._slow[token] = times
             else:
@@ -76,7 +78,8 @@ class StragglerFinder:
 
     def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: int) -> float:
         """Return an attempt's run time as a multiple of the typical one, or 0.0 if it is not eligible."""
-        job, partition = state.jobs[running.attempt.job], running.attempt.partition
+        job = state.jobs[running.attempt.job]
+        partition = running.attempt.partition
         stage = job.stage(running.attempt.stage)
         assert stage is not None
         if partition in stage.speculative:
@@ -151,7 +154,9 @@ class StragglerFinder:
         for token in [token for token in raced if token not in state.assigned.by_token]:
             attempt = raced.pop(token).attempt
             job = state.jobs.get(attempt.job)
-            stage = job.stage(attempt.stage) if job is not None else None
+            stage = None
+            if job is not None:
+                stage = job.stage(attempt.stage)
             if stage is not None and stage.state_of(attempt.partition) == TaskState.DONE:
                 winner = state.locks.winner(attempt.job, attempt.stage, attempt.partition)
                 if (winner.token if winner is not None else stage.done_token[attempt.partition]) != token:

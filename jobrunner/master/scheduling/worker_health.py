@@ -57,7 +57,9 @@ class WorkerHealth:
 
     def slowdown(self, session: SessionId) -> float:
         record = self._records.get(session)
-        return record.slowdown if record is not None else 1.0
+        if record is None:
+            return 1.0
+        return record.slowdown
 
     def reasons(self, now: float) -> dict[SessionId, str]:
         """Describe why each avoided worker is excluded, and for how long."""
@@ -72,7 +74,8 @@ class WorkerHealth:
             for id in [id for id in self._reasons if self._records[id].until <= now]:
                 self._end(id)
             self._earliest = min((self._records[id].until for id in self._reasons), default=math.inf)
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         return changed
 
     def follow(self, sessions: Collection[SessionId]) -> None:
@@ -112,9 +115,13 @@ class WorkerHealth:
         if session in self._reasons or not self._avoid_s or len(self._reasons) >= self._workers // 3:
             return
         was_good = now - record.until > record.avoided_s
-        record.doubled = 0 if was_good else min(record.doubled + 1, _DOUBLED_MAX)
+        if was_good:
+            record.doubled = 0
+        else:
+            record.doubled = min(record.doubled + 1, _DOUBLED_MAX)
         record.avoided_s = self._avoid_s * 2**record.doubled
-        record.until, record.faults = now + record.avoided_s, 0.0
+        record.until = now + record.avoided_s
+        record.faults = 0.0
         self._reasons[session] = reason
         self._earliest = min(self._earliest, record.until)
         self._changed[session] = None

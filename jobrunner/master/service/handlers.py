@@ -202,9 +202,17 @@ class Requests:
         if known is not None:  # A retry: the lease must not expire before the response is sent.
             controller.leases.renew(known.id, self._master.now())
         session: SessionId = await self._master.propose(
-            RegisterSession(message.directory, message.process, message.name, message.address, message.pid,
-                            message.host, message.slots, message.capacity)
-        )  # fmt: skip
+            RegisterSession(
+                directory=message.directory,
+                process=message.process,
+                name=message.name,
+                address=message.address,
+                pid=message.pid,
+                host=message.host,
+                slots=message.slots,
+                capacity=message.capacity,
+            )
+        )
         # A process that retries after a lost response has not sent a heartbeat yet.
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
@@ -359,7 +367,8 @@ class Requests:
 
     def _check_new(self, message: SubmitJob) -> None:
         """Raise Refused if the cluster cannot accept the job."""
-        state, settings = self._master.state, self._master.settings
+        state = self._master.state
+        settings = self._master.settings
         queues = {DEFAULT_QUEUE: None} | settings.queues
         if message.queue not in queues:
             raise Refused(f"queue: found {message.queue}, allowed: {', '.join(queues)}")
@@ -403,7 +412,9 @@ class Requests:
         try:
             controller = self._master.leading()
         except NotLeader as error:
-            return status if error.fields["leader"] else without_quorum(status)
+            if error.fields["leader"]:
+                return status
+            return without_quorum(status)
         return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
 
     async def _wait_job(self, message: WaitJob) -> JobStatus:
@@ -533,9 +544,9 @@ def piggyback_data(state: MasterState, instruct: Instruct, *, bytes_max: int) ->
             if response is not None:
                 responses[start.token] = response
                 budget -= _RESPONSE_BYTES
-    return (
-        msgspec.structs.replace(instruct, blobs=tuple(blobs), responses=responses) if blobs or responses else instruct
-    )
+    if blobs or responses:
+        return msgspec.structs.replace(instruct, blobs=tuple(blobs), responses=responses)
+    return instruct
 
 
 def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | None:
@@ -547,7 +558,9 @@ def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | 
             return None if outputs.more else outputs
         if start.kind is TaskKind.PUBLISH:
             winners = jobs.winners(state, job, bytes_max=_RESPONSE_BYTES)
-            return None if winners.more or len(big_integers.encode(winners)) > 2 * _RESPONSE_BYTES else winners
+            if winners.more or len(big_integers.encode(winners)) > 2 * _RESPONSE_BYTES:
+                return None
+            return winners
     except (Refused, Unavailable):  # The worker gets the same error from its own request.
         pass
     return None
@@ -571,7 +584,9 @@ async def relay_check(master: Master, workers: Mapping[str, Connection], message
         async with asyncio.timeout(timeout_s):
             connection = await _wait_for_connection(master, workers, message)
             sent_ms = master.wall_ms()
-            outcome = await connection.call(message.check, timeout_s + 1) if connection else None
+            outcome = None
+            if connection:
+                outcome = await connection.call(message.check, timeout_s + 1)
     except TimeoutError:
         pass
     except JobrunnerError as error:

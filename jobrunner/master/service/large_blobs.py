@@ -49,7 +49,9 @@ _POLL_S = 2.0  # A request for a copy waits this long before it is answered with
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
 _RESERVE_BYTES = (64 << 20, 1 << 30)  # A blob must leave its own size free for the log, within these bounds.
-_NOT_FOUND, _TOO_LARGE, _NO_SPACE = 404, 413, 507
+_NOT_FOUND = 404
+_TOO_LARGE = 413
+_NO_SPACE = 507
 
 
 class _Failures(msgspec.Struct, frozen=True):
@@ -71,7 +73,10 @@ class LargeBlobs:
         state: Callable[[], MasterState | None],
         voters: Callable[[], Sequence[Member]],
     ) -> None:
-        self._config, self._http, self._state, self._voters = config, http, state, voters
+        self._config = config
+        self._http = http
+        self._state = state
+        self._voters = voters
         self._root = os.path.join(config.directory, DIRECTORY)
         self._used_at: dict[JobId, float] = {}  # For each job that has a directory.
         self._held: set[BlobId] = set()
@@ -241,7 +246,9 @@ class LargeBlobs:
         def finished(task: "asyncio.Task[None]") -> None:
             del self._copies[blob]
             if not task.cancelled() and (error := task.exception()) and blob.job in self._used_at:
-                count = self._failures[blob].count if blob in self._failures else 0
+                count = 0
+                if blob in self._failures:
+                    count = self._failures[blob].count
                 if not count:
                     logger.warning("job %s: cannot copy blob %s: %s", blob.job, blob.hash[:12], error)
                 self._failures[blob] = _Failures(count + 1, time.monotonic(), error)

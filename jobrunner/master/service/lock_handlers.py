@@ -238,7 +238,8 @@ class LockRequests:
         seen = (service.keys.revision, service.clients.version)
         if seen == self._seen:
             return
-        before, self._seen = self._seen, seen
+        before = self._seen
+        self._seen = seen
         if seen[0] != before[0]:
             _wake(self._watchers)
         if seen[1] != before[1]:

@@ -99,7 +99,9 @@ def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> 
     elif isinstance(command, EndAttempts):
         for item in command.items:
             job = state.jobs.get(item.attempt.job)  # None if the job was evicted before the report arrived.
-            stage = job.stage(item.attempt.stage) if job is not None else None
+            stage = None
+            if job is not None:
+                stage = job.stage(item.attempt.stage)
             if stage is None:
                 continue
             if stage.spec.final:
@@ -179,7 +181,8 @@ class MasterServer:
         self._joins = store.log.last_index == 0  # An empty directory: this master must join the group.
         self._controller: Controller | None = None
         self._leader_address = ""
-        self._epoch, self._awake = 0, False
+        self._epoch = 0
+        self._awake = False
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
         self._lock_holders: Any = None  # LockHolders, created on the leader once a job needs an external lock.
@@ -216,7 +219,15 @@ class MasterServer:
             config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses,
             info_of=lambda member: self._roster.info_of(member, self._own_info()),
         )  # fmt: skip
-        parts = MasterParts(self, config, self._requests, self._driver, self._roster, self._server, self._http)
+        parts = MasterParts(
+            master=self,
+            config=config,
+            requests=self._requests,
+            driver=self._driver,
+            roster=self._roster,
+            server=self._server,
+            http=self._http,
+        )
         self._web_handler = self._server.frontend = LazyHandler(load_web, parts)
 
     def _make_links(self) -> PeerLinks:
@@ -256,7 +267,9 @@ class MasterServer:
 
     def _current_state(self) -> MasterState | None:
         """Return the state, unless there is no leader to bring it up to date."""
-        return self.state if self._leader_address else None
+        if not self._leader_address:
+            return None
+        return self.state
 
     def has_backlog(self) -> bool:
         """Return whether this master has yet to catch up with the log and the large blobs since it started."""
@@ -381,7 +394,8 @@ class MasterServer:
 
     def _announce(self, epoch: int, address: str) -> None:
         """Announce the leader to all workers and clients."""
-        self._epoch, self._leader_address = epoch, address
+        self._epoch = epoch
+        self._leader_address = address
         self._broadcast(LeaderChanged(Epoch(epoch), address))
 
     # --- the leader's tick -------------------------------------------------------------------------------------------
@@ -480,7 +494,8 @@ class MasterServer:
         self._driver.submit(self._entry(proposal.command), done)
 
     async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
-        controller, future = self.leading(), self._loop.create_future()
+        controller = self.leading()
+        future = self._loop.create_future()
         self._driver.submit(self._entry(command), complete_future(future))
         for proposal in then:
             self._propose_for(controller, proposal)
@@ -514,7 +529,9 @@ class MasterServer:
     # --- connections -------------------------------------------------------------------------------------------------
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        return PeerFrame(body) if role in ("master", "bulk") else self._decoder.decode(body)
+        if role in ("master", "bulk"):
+            return PeerFrame(body)
+        return self._decoder.decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if peer.peer.role == "worker":
@@ -578,7 +595,9 @@ class MasterServer:
 
     async def _get_blob(self, request: web.Request) -> web.StreamResponse:
         blob = self.state.blobs.get(Hash(request.match_info["hash"]))
-        return web.Response(status=404) if blob is None else web.Response(body=blob)
+        if blob is None:
+            return web.Response(status=404)
+        return web.Response(body=blob)
 
     async def _get_member(self, request: web.Request) -> web.StreamResponse:
         return web.Response(body=msgspec.json.encode((await self.member_info()).info))
@@ -589,7 +608,8 @@ class MasterServer:
             await self.barrier()
         except JobrunnerError as error:
             return web.Response(status=503, text=f"{error}\n")
-        config, status = self._config, self._driver.status()
+        config = self._config
+        status = self._driver.status()
         about = BackupInfo(
             cluster_id=config.cluster_id, member=config.member, index=status.applied_index, epoch=status.epoch,
             made_ms=self.wall_ms(), complete=True, masters=len(status.members.voters),
@@ -599,13 +619,22 @@ class MasterServer:
         return web.Response(body=await self._loop.run_in_executor(None, encode_backup, backup))
 
     def _own_info(self) -> MasterInfo:
-        status, roster = self._driver.status(), self._roster
+        status = self._driver.status()
+        roster = self._roster
         return MasterInfo(
-            self._config.master_id, self._config.member, roster.own_address, os.getpid(), str(status.role),
-            status.epoch, status.commit_index, status.applied_index, LEVEL,
-            self._driver.usage().sync_times.quantile_ms(0.99),
-            missing_blobs=len(self._large_blobs.awaited()), has_backlog=self.has_backlog(),
-        )  # fmt: skip
+            id=self._config.master_id,
+            member=self._config.member,
+            address=roster.own_address,
+            pid=os.getpid(),
+            role=str(status.role),
+            epoch=status.epoch,
+            commit_index=status.commit_index,
+            applied_index=status.applied_index,
+            level=LEVEL,
+            sync_ms=self._driver.usage().sync_times.quantile_ms(0.99),
+            missing_blobs=len(self._large_blobs.awaited()),
+            has_backlog=self.has_backlog(),
+        )
 
     async def member_info(self) -> MemberInfo:
         return MemberInfo(self._own_info())
@@ -617,7 +646,8 @@ class MasterServer:
         heartbeat_ms = self.settings.session.heartbeat_ms
         slack_ms = self.settings.session.ttl_ms - heartbeat_ms
         suspect_s = (slack_ms - max(heartbeat_ms, min(_OVERDUE_MS, slack_ms // 2))) / 1000
-        leases, now = self._controller.leases, self.now()
+        leases = self._controller.leases
+        now = self.now()
         return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
 
     async def cluster_info(self) -> ClusterInfo:
@@ -626,14 +656,24 @@ class MasterServer:
         for job in self.state.active.values():
             if not job.ended:
                 jobs[job.state] = jobs.get(job.state, 0) + 1
-        avoided, loads = {}, {}
+        avoided = {}
+        loads = {}
         if self._controller is not None:
-            avoided, loads = self._controller.health.reasons(self.now()), self._controller.loads
+            avoided = self._controller.health.reasons(self.now())
+            loads = self._controller.loads
         workers = views.worker_infos(self.state, self.suspects(), avoided, loads)
         epoch = self._controller.epoch if self._controller is not None else self._epoch
         leads = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
-        return ClusterInfo(self._config.cluster_id, leads, epoch, infos, workers, jobs, consensus)
+        return ClusterInfo(
+            cluster_id=self._config.cluster_id,
+            leader=leads,
+            epoch=epoch,
+            masters=infos,
+            workers=workers,
+            jobs=jobs,
+            consensus=consensus,
+        )
 
 
 # --- daemon ----------------------------------------------------------------------------------------------------------
@@ -672,4 +712,6 @@ async def serve_master(
         logger.info("stopped")
         return 0
     logger.critical("%s: %s", type(error).__name__, error)
-    return error.exit_status if isinstance(error, JobrunnerError) else 1
+    if not isinstance(error, JobrunnerError):
+        return 1
+    return error.exit_status

@@ -59,7 +59,8 @@ TRACEBACK_CHARS_MAX = 32_000
 STAGES_MAX = 1_000
 SLOTS_MAX = 65_536
 _ID_CHARS_MAX = 64
-_INT32_MAX, _INT64_MAX = (1 << 31) - 1, (1 << 63) - 1
+_INT32_MAX = (1 << 31) - 1
+_INT64_MAX = (1 << 63) - 1
 _HASH = re.compile(r"[0-9a-f]{64}")
 _LARGE_BLOBS_MAX = 1_000
 _JOB_ID = re.compile(r"j-[0-7][0-9a-hjkmnp-tv-z]{25}")
@@ -160,7 +161,9 @@ def _without_invalid_load(heartbeat: WorkerHeartbeat) -> WorkerHeartbeat | None:
 
 def _check_report(report: Report) -> Report | None:
     _check_range("session", report.session, 1, _INT64_MAX)
-    return replace(report, run_us=0) if report.run_us < 0 else None
+    if report.run_us < 0:
+        return replace(report, run_us=0)
+    return None
 
 
 def validate_result(job: JobRecord | None, item: Ended) -> Ended:
@@ -201,8 +204,12 @@ def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
     stages = job.submit.stages if job is not None else []
     readers = [spec for spec in stages if any(edge.source == item.attempt.stage for edge in spec.edges)]
     # A job that keeps bad records has an extra partition for them, and is never split.
-    partitions = min(spec.tasks for spec in readers) + (job.submit.split is None) if job is not None and readers else 0
-    return item if _are_valid(item.weights, partitions) else replace(item, weights=None)
+    partitions = 0
+    if job is not None and readers:
+        partitions = min(spec.tasks for spec in readers) + (job.submit.split is None)
+    if _are_valid(item.weights, partitions):
+        return item
+    return replace(item, weights=None)
 
 
 def _are_valid(weights: Weights, partitions: int) -> bool:

@@ -99,7 +99,9 @@ class Exclusions(msgspec.Struct, array_like=True):
             return False
         if needed.serves and session in self.unreachable:
             return False
-        reader = self.cut_off.get(session) if needed.fetches else None
+        reader = None
+        if needed.fetches:
+            reader = self.cut_off.get(session)
         if reader is None:
             return True
         return len(reader.sources) <= SOURCES_MAX and all(source.id in self.unreachable for source in reader.sources)
@@ -110,7 +112,8 @@ class Exclusions(msgspec.Struct, array_like=True):
 
     def trimmed(self) -> "Exclusions":
         """Return only the exclusions that appear in the status of an ended job."""
-        denied, cut_off = dict(islice(self.denied.items(), LISTED_MAX)), dict(islice(self.cut_off.items(), LISTED_MAX))
+        denied = dict(islice(self.denied.items(), LISTED_MAX))
+        cut_off = dict(islice(self.cut_off.items(), LISTED_MAX))
         sources = {source.id for reader in cut_off.values() for source in reader.sources}
         return Exclusions(denied, cut_off=cut_off, unreachable=[id for id in self.unreachable if id in sources])
 
@@ -145,14 +148,22 @@ class JobEventLog(msgspec.Struct):
     ) -> None:
         """Add an attempt event. Events with a cause are notable."""
         event = HistoryEvent(
-            self._next_number(), at_ms, what, attempt.stage, attempt.partition, attempt.attempt, worker,
-            cause[:CAUSE_CHARS_MAX],
-        )  # fmt: skip
+            number=self._next_number(),
+            at_ms=at_ms,
+            what=what,
+            stage=attempt.stage,
+            partition=attempt.partition,
+            attempt=attempt.attempt,
+            worker=worker,
+            cause=cause[:CAUSE_CHARS_MAX],
+        )
         _append(self.notable if cause else self.ordinary, event, kept_max)
 
     def add_of_task(self, stage: StageName, partition: int, at_ms: int, what: str, *, kept_max: int) -> None:
         """Add a task event that was not caused by an attempt."""
-        event = HistoryEvent(self._next_number(), at_ms, what, stage, partition, NO_TASK)
+        event = HistoryEvent(
+            number=self._next_number(), at_ms=at_ms, what=what, stage=stage, partition=partition, attempt=NO_TASK
+        )
         _append(self.ordinary, event, kept_max)
 
     def events(self) -> list[HistoryEvent]:
@@ -216,10 +227,13 @@ class TaskInput(msgspec.Struct, frozen=True):
     @property
     def digest(self) -> int | None:
         """The digest of the recorded output, or None if some of it is not recorded."""
-        source, share = self.source, self.share
+        source = self.source
+        share = self.share
         if share is not None and self.kind != EdgeKind.BROADCAST:
             return source.digest_of(share.first, share.last)
-        return source.digest_sum if source.recorded == source.spec.tasks else None
+        if source.recorded == source.spec.tasks:
+            return source.digest_sum
+        return None
 
 
 class JobRecord(msgspec.Struct):
@@ -286,12 +300,15 @@ class JobRecord(msgspec.Struct):
 
     def runs_alone(self, stage: Stage, partition: int) -> bool:
         """Return whether a task needs a worker to itself, so that another loss can be attributed to it."""
-        losses = len(self.losses_of(stage, partition)) if self.losses else 0
+        losses = 0
+        if self.losses:
+            losses = len(self.losses_of(stage, partition))
         return losses > 0 and losses >= min(ALONE_AFTER_LOSSES, self.submit.rules.losses_max - 1)
 
     def move(self, event: JobEvent) -> bool:
         """Apply an event and return whether the phase changed. May raise Refused or ImpossibleEvent."""
-        before, self.phase = self.phase, next_phase(self.phase, event)
+        before = self.phase
+        self.phase = next_phase(self.phase, event)
         return self.phase != before
 
     # --- stage dependencies -------------------------------------------------------------------------------------------
@@ -308,7 +325,9 @@ class JobRecord(msgspec.Struct):
 
     def schema_of(self, stage: Stage) -> str:
         """Return the schema of the output that a stage writes, or "" if it has no sealed table."""
-        return self.schemas.get(stage.spec.output, "") if stage.spec.final else ""
+        if not stage.spec.final:
+            return ""
+        return self.schemas.get(stage.spec.output, "")
 
     def other_schemas(self, stage: Stage) -> dict[str, str]:
         """Return the schemas of rows that a final stage may write besides its own output, by output."""
@@ -347,7 +366,9 @@ class JobRecord(msgspec.Struct):
     def reduces_of(self, merges: StageName) -> Stage | None:
         """Return the reduce stage that reads a merge stage, or None if `merges` is not a merge stage."""
         stage = self.stages.get(merges)
-        return self.stages[reduces_name(merges)] if stage and stage.spec.kind == TaskKind.MERGE else None
+        if stage and stage.spec.kind == TaskKind.MERGE:
+            return self.stages[reduces_name(merges)]
+        return None
 
     def output_needed(self, name: StageName) -> bool:
         """Return whether an unfinished task may still read this stage's output."""
@@ -404,13 +425,18 @@ class JobRecord(msgspec.Struct):
 
     def shuffle_parents(self, stage: Stage) -> list[Stage]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
-        edges = stage.spec.edges if stage.spec.kind == TaskKind.REDUCE else ()
+        if stage.spec.kind == TaskKind.REDUCE:
+            edges = stage.spec.edges
+        else:
+            edges = ()
         return [self.stages[edge.source] for edge in edges if edge.kind == EdgeKind.SHUFFLE]
 
     def partition_sizes(self, stage: Stage) -> PartitionSizes | None:
         """Return the sizes of a reduce stage's partitions over all its shuffle edges, or None if they are unknown."""
         known = [maps.sizes for maps in self.shuffle_parents(stage) if maps.sizes is not None]
-        return PartitionSizes.combine(known) if len(known) > 1 else next(iter(known), None)
+        if len(known) > 1:
+            return PartitionSizes.combine(known)
+        return next(iter(known), None)
 
     def split_skewed(self, maps: Stage) -> None:
         """Add merge stages for the skewed partitions of a complete map stage.
@@ -418,11 +444,13 @@ class JobRecord(msgspec.Struct):
         Reduce stages that have already started are not split, because they read the map output directly.
         A stage with several shuffle edges is not split either, because a merge reads only one.
         """
-        rule, sizes = self.submit.split, maps.sizes
+        rule = self.submit.split
+        sizes = maps.sizes
         if rule is None or sizes is None:
             return
         for reduces in self.readers(maps.spec.name):
-            spec, parents = reduces.spec, self.shuffle_parents(reduces)
+            spec = reduces.spec
+            parents = self.shuffle_parents(reduces)
             if len(parents) != 1 or parents[0] is not maps or reduces.started or not spec.is_foldable:
                 continue
             name = merges_name(reduces.spec.name)
@@ -448,7 +476,9 @@ class JobRecord(msgspec.Struct):
 
     def held_back(self, stage: Stage) -> Collection[int]:
         """Return the split partitions of a stage that are still waiting for their merges."""
-        return stage.splits if stage.splits and not self.stages[merges_name(stage.spec.name)].complete else ()
+        if stage.splits and not self.stages[merges_name(stage.spec.name)].complete:
+            return stage.splits
+        return ()
 
     def open_stages(self) -> list[Stage]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
@@ -500,7 +530,9 @@ class JobRecord(msgspec.Struct):
         if self.error is None or self.cleaned_up:
             return self.cleanup_error
         source = self.error.attempt or self.error.task
-        return f"{source}: {self.error.message}" if self.error.task else self.error.message
+        if self.error.task:
+            return f"{source}: {self.error.message}"
+        return self.error.message
 
     def add_unsuccessful(self, info: AttemptInfo) -> None:
         """Record an unsuccessful attempt. Evict from the middle, since the first and last are the most useful."""

@@ -49,7 +49,9 @@ class EventLog(msgspec.Struct):
         self.count += 1
         if len(self.events) >= KEPT_MAX:
             del self.events[0]
-        self.events.append(ClusterEvent(self.count, at_ms, who, what, cause[:_CAUSE_CHARS_MAX]))
+        self.events.append(
+            ClusterEvent(number=self.count, at_ms=at_ms, who=who, what=what, cause=cause[:_CAUSE_CHARS_MAX])
+        )
 
     def losses(self) -> dict[str, str]:
         """Return the cause of each worker's most recent loss, by display name."""
@@ -137,7 +139,8 @@ class SlotCounts:
         return self._largest[queue]
 
     def add(self, submit: SubmitJob, slots: int) -> None:
-        queue, user = submit.queue, (submit.queue, submit.user)
+        queue = submit.queue
+        user = (submit.queue, submit.user)
         self.queues[queue] = self.queues.get(queue, 0) + slots
         self.users[user] = self.users.get(user, 0) + slots
         self.jobs[submit.job] = self.jobs.get(submit.job, 0) + slots
@@ -219,7 +222,8 @@ class AssignmentIndex:
             self._take_slots(running, submit)
 
     def _take_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
-        session, slots = running.session, running.size.slots
+        session = running.session
+        slots = running.size.slots
         self.tasks[session] += slots
         if running.size.gpus:
             self.gpus[session] = self.gpus.get(session, 0) + running.size.gpus
@@ -234,7 +238,9 @@ class AssignmentIndex:
 
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         """Remove an ended attempt. Its session may already have ended."""
-        session, was_chained, successors = running.session, self.follows(running), self.successors(running)
+        session = running.session
+        was_chained = self.follows(running)
+        successors = self.successors(running)
         self.by_token.pop(running.token, None)
         if running.kind == TaskKind.SETUP:
             self.set_ups.pop(submit.job, None)
@@ -409,12 +415,16 @@ class MasterState:
     def address_of(self, id: SessionId) -> str:
         """Return a worker's address, or "" if its session has ended."""
         session = self.sessions.live.get(id)
-        return session.address if session is not None else ""
+        if session is None:
+            return ""
+        return session.address
 
     def describe_worker(self, id: SessionId) -> str:
         """Return a worker's display name, or "" if its session has ended."""
         session = self.sessions.live.get(id)
-        return f"worker {session.name} ({session.address})" if session is not None else ""
+        if session is None:
+            return ""
+        return f"worker {session.name} ({session.address})"
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 
@@ -449,9 +459,20 @@ class MasterState:
         session = self.sessions.live.get(running.session)
         address, number = (session.address, session.name) if session is not None else ("", number)
         job.add_unsuccessful(
-            AttemptInfo(attempt, running.token, running.kind, cause, address, reason, "", "", began_ms=running.at_ms,
-                        ended_ms=self.at_ms, worker_id=number)
-        )  # fmt: skip
+            AttemptInfo(
+                attempt=attempt,
+                token=running.token,
+                kind=running.kind,
+                state=cause,
+                worker=address,
+                message=reason,
+                traceback="",
+                tail="",
+                began_ms=running.at_ms,
+                ended_ms=self.at_ms,
+                worker_id=number,
+            )
+        )
 
     def drop_attempts_of(self, job: JobRecord) -> None:
         """Revoke all attempts of a job that has ended."""

@@ -38,11 +38,15 @@ def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
     )
     if taken > slots or resources.gpus > capacity.gpus:
         return 0
-    return slots if isinstance(resources, WholeWorker) else taken
+    if isinstance(resources, WholeWorker):
+        return slots
+    return taken
 
 
 def _share(needed: int, available: int, slots: int) -> int:
-    return -(-needed * slots // available) if available else 0
+    if not available:
+        return 0
+    return -(-needed * slots // available)
 
 
 def fits_any(resources: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
@@ -67,12 +71,15 @@ def task_resource_request(
     """Return a task's resource request, given the shapes of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
-    resources, grown = job.submit.resources, stage.memory.get(partition, 0)
+    resources = job.submit.resources
+    grown = stage.memory.get(partition, 0)
     if grown:
         resources = replace(
             resources, memory_bytes=max(resources.memory_bytes, min(grown, largest_memory(shapes, resources)))
         )
-    return WholeWorker(*astuple(resources)) if job.losses and job.runs_alone(stage, partition) else resources
+    if job.losses and job.runs_alone(stage, partition):
+        return WholeWorker(*astuple(resources))
+    return resources
 
 
 def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) -> int:
@@ -93,7 +100,9 @@ def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize |
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
-    return session.capacity.memory_bytes * slots // session.slots if session.slots else 0
+    if not session.slots:
+        return 0
+    return session.capacity.memory_bytes * slots // session.slots
 
 
 def grow_memory(

@@ -171,7 +171,8 @@ class SnapshotEncoder:
         return encoded
 
     def _state(self, state: MasterState) -> _State:
-        sessions, locks = state.sessions, state.locks
+        sessions = state.sessions
+        locks = state.locks
         return _State(
             level=state.level, epoch=state.epoch, jobs=[self._job(id, job) for id, job in state.jobs.items()],
             active=list(state.active), sessions=list(sessions.live.values()), by_directory=sessions.by_directory,
@@ -256,9 +257,17 @@ def _column_view(column: "array[int]") -> memoryview:
 
 
 def _service(service: LockService) -> _Service:
-    clients, names, keys = service.clients, service.names, service.keys
+    clients = service.clients
+    names = service.names
+    keys = service.keys
     locks = [
-        _Lock(name, list(lock.holders.items()), list(lock.waiters.items()), lock.delays, lock.job)
+        _Lock(
+            name=name,
+            holders=list(lock.holders.items()),
+            waiters=list(lock.waiters.items()),
+            delays=lock.delays,
+            job=lock.job,
+        )
         for name, lock in names.locks.items()
     ]
     return _Service(
@@ -276,7 +285,8 @@ def _service(service: LockService) -> _Service:
 
 def _restore(saved: _State) -> MasterState:
     state = MasterState()
-    state.level, state.epoch = saved.level, saved.epoch
+    state.level = saved.level
+    state.epoch = saved.epoch
     for raw in saved.jobs:
         job = _restore_job(_job_decoder.decode(raw))
         state.jobs[job.submit.job] = job
@@ -284,14 +294,18 @@ def _restore(saved: _State) -> MasterState:
     for job in state.active.values():
         state.index_job(job)
     state.sessions.restore_live(saved.sessions)
-    state.sessions.by_directory, state.sessions.lost = saved.by_directory, saved.lost
+    state.sessions.by_directory = saved.by_directory
+    state.sessions.lost = saved.lost
     state.sessions.draining = saved.draining
     _restore_locks(state.locks, saved)
     _restore_service(state.service, saved.service)
     state.blobs.restore(saved.blobs, saved.partial)
     index_attempts(state, saved.attempts)
-    state.ended_counts, state.event_log, state.outbox = saved.ended_counts, saved.event_log, saved.outbox
-    state.totals, state.external_locks = saved.totals, saved.external_locks
+    state.ended_counts = saved.ended_counts
+    state.event_log = saved.event_log
+    state.outbox = saved.outbox
+    state.totals = saved.totals
+    state.external_locks = saved.external_locks
     return state
 
 
@@ -345,19 +359,25 @@ def _restore_locks(locks: LockTable, saved: _State) -> None:
 def _restore_service(service: LockService, saved: _Service) -> None:
     service.limits = saved.limits
     service.clients.live = {one.id: one for one in saved.clients}
-    service.clients.by_key, service.clients.version = saved.by_key, saved.clients_version
+    service.clients.by_key = saved.by_key
+    service.clients.version = saved.clients_version
     _restore_names(service.names, saved)
     keys = service.keys
     keys.items = {item.key: item for item in saved.items}
-    keys.revision, keys.bytes, keys.compacted = saved.revision, saved.kv_bytes, saved.compacted
+    keys.revision = saved.revision
+    keys.bytes = saved.kv_bytes
+    keys.compacted = saved.compacted
     keys.of_client = {client: dict.fromkeys(names) for client, names in saved.keys_of_client.items()}
-    keys.history, keys.history_bytes = deque(saved.history), saved.history_bytes
+    keys.history = deque(saved.history)
+    keys.history_bytes = saved.history_bytes
 
 
 def _restore_names(names: NamedLocks, saved: _Service) -> None:
     for one in saved.locks:
         lock = names.locks[one.name] = NamedLock()
         lock.holders, lock.waiters = dict(one.holders), dict(one.waiters)
-        lock.delays, lock.job = one.delays, one.job
+        lock.delays = one.delays
+        lock.job = one.job
     names.of_client = {client: dict(tickets) for client, tickets in saved.of_client}
-    names.delayed, names.forced = saved.delayed, saved.forced
+    names.delayed = saved.delayed
+    names.forced = saved.forced

@@ -121,7 +121,9 @@ class PartitionSizes(msgspec.Struct):
             return self.usual
         known = sorted(self.bytes.values())
         unknown = max(0, partitions - len(known))
-        rest = max(0, self.total_bytes - sum(known)) // unknown if unknown else 0
+        rest = 0
+        if unknown:
+            rest = max(0, self.total_bytes - sum(known)) // unknown
         middle = (len(known) + unknown - 1) // 2 - unknown  # Unknown partitions count as empty.
         return max(known[middle] if middle >= 0 else 0, rest)
 
@@ -207,7 +209,8 @@ class AssignedAttempt(msgspec.Struct):
 
 RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
 RUN_FIELDS = 5  # Fields per task in Stage.runs.
-_WORKER, _REST = struct.Struct("=I"), struct.Struct("=4I")
+_WORKER = struct.Struct("=I")
+_REST = struct.Struct("=4I")
 _RUN_BYTES = _WORKER.size + _REST.size
 _NO_RUN = array("I", [0]) * RUN_FIELDS
 _U32_MAX = (1 << 32) - 1
@@ -265,7 +268,9 @@ class Stage(msgspec.Struct):
         return self.done == self.spec.tasks
 
     def state_of(self, partition: int) -> TaskState:
-        return _STATES[self.state[partition]] if partition < len(self.state) else TaskState.OPEN
+        if partition < len(self.state):
+            return _STATES[self.state[partition]]
+        return TaskState.OPEN
 
     def attempts(self) -> list[AssignedAttempt]:
         """Return all running attempts."""
@@ -275,7 +280,9 @@ class Stage(msgspec.Struct):
         """Return the running attempts of a task: none, one or two."""
         if partition in self.speculative:
             return [self.running[partition], self.speculative[partition]]
-        return [self.running[partition]] if partition in self.running else []
+        if partition in self.running:
+            return [self.running[partition]]
+        return []
 
     def next_open(self, count: int, held: Container[int] = ()) -> list[int]:
         """Return up to `count` open tasks that are not in `held`, reopened tasks first."""
@@ -330,8 +337,11 @@ class Stage(msgspec.Struct):
         if self.last_token[partition]:
             earlier = self.earlier.setdefault(partition, {})
             earlier[self.last_attempt[partition]] = Token(self.last_token[partition])
-        self.last_attempt[partition], self.last_token[partition] = attempt.attempt, token
-        assigned = AssignedAttempt(attempt, token, session, self.spec.kind, size, at_ms, after)
+        self.last_attempt[partition] = attempt.attempt
+        self.last_token[partition] = token
+        assigned = AssignedAttempt(
+            attempt=attempt, token=token, session=session, kind=self.spec.kind, size=size, at_ms=at_ms, after=after
+        )
         if partition in self.running:
             self.speculative[partition] = assigned
             self.speculative_started += 1
@@ -381,8 +391,11 @@ class Stage(msgspec.Struct):
             self.recorded += 1
         self.digest_sum = (self.digest_sum + digest) & DIGEST_MASK
         self._count_output(owner, 1)
-        self.done_attempt[partition], self.done_token[partition] = attempt, token
-        self.owner[partition], self.digest[partition], self.bytes[partition] = owner, digest, bytes
+        self.done_attempt[partition] = attempt
+        self.done_token[partition] = token
+        self.owner[partition] = owner
+        self.digest[partition] = digest
+        self.bytes[partition] = bytes
         self.version += 1
 
     def _count_output(self, owner: SessionId, change: int) -> None:
@@ -430,7 +443,8 @@ class Stage(msgspec.Struct):
 
     def outputs_at(self, session: SessionId) -> Iterator[int]:
         """Yield the tasks whose output is stored on this worker. The outputs must not change during iteration."""
-        left, partition = self.outputs.get(session, 0), -1
+        left = self.outputs.get(session, 0)
+        partition = -1
         while left:
             partition = self.owner.index(session, partition + 1)
             if self.state[partition] == TaskState.DONE:

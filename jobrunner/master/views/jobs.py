@@ -58,7 +58,8 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
     left = [stage for stage in job.stages.values() if not stage.complete]
     if job.phase != JobPhase.RUNNING or not left or not slots:
         return None
-    low, high = 0.0, 0.0
+    low = 0.0
+    high = 0.0
     for stage in left:
         finished = sum(stage.run_times)
         if finished < min(FINISHED_MIN, -(-stage.spec.tasks // 2)):
@@ -120,27 +121,28 @@ def job_status(
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
 ) -> JobStatus:
     """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing."""
-    error, reason = job.error if job.ended else None, wait_reason(state, job, workers)
+    error = job.error if job.ended else None
+    reason = wait_reason(state, job, workers)
     if error is not None and job.cleanup_error:
         message = f"{error.message} (and cleanup was abandoned: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
     cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
     labels = {} if in_list else job.submit.labels
     return JobStatus(
-        job.submit.job,
-        job.submit.name,
-        job.state,
-        reason.text if reason else None,
-        job.submit.output,
-        job.submit.submitted_ms,
-        job.finished_ms,
-        [_stage_status(state, one, labels.get(name, "")) for name, one in job.stages.items()],
-        dict(sorted(job.counters.items())),
-        error,
-        job.cleaned_up,
-        job.version,
-        (*job.submit.not_promised, *cleanup_warnings),
-        None if in_list else _skew(job),
+        id=job.submit.job,
+        name=job.submit.name,
+        state=job.state,
+        waiting_for=reason.text if reason else None,
+        output=job.submit.output,
+        submitted_ms=job.submit.submitted_ms,
+        finished_ms=job.finished_ms,
+        stages=[_stage_status(state, one, labels.get(name, "")) for name, one in job.stages.items()],
+        counters=dict(sorted(job.counters.items())),
+        error=error,
+        cleaned_up=job.cleaned_up,
+        version=job.version,
+        not_promised=(*job.submit.not_promised, *cleanup_warnings),
+        skew=None if in_list else _skew(job),
         user=job.submit.user,
         params=job.submit.params,
         command=job.submit.command,
@@ -168,7 +170,10 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     if len(big_integers.encode(status)) <= bytes_max:
         return status
     error = status.error and JobError(status.error.kind, status.error.message[:_TEXT_MAX], status.error.task)
-    params = {OMITTED: str(len(status.params))} if status.params else {}
+    if status.params:
+        params = {OMITTED: str(len(status.params))}
+    else:
+        params = {}
     status = msgspec.structs.replace(
         status, error=error, params=params, command=status.command[:_TEXT_MAX], sources=(), skew=None,
         not_promised=tuple(text[:_TEXT_MAX] for text in status.not_promised[:_FOUND_MAX]),
@@ -217,7 +222,10 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
     """
     ids = list(state.jobs)
     if request.after is not None:
-        ids = ids[: ids.index(request.after)] if request.after in state.jobs else []
+        if request.after in state.jobs:
+            ids = ids[: ids.index(request.after)]
+        else:
+            ids = []
     scanned = ids[-_SCANNED_MAX:]
     wanted = _job_filter(request)
     found = [job for id in reversed(scanned) if wanted(job := state.jobs[id])]
@@ -230,7 +238,10 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
 
 def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
     has_name = re.compile(fnmatch.translate(request.name or "*")).match
-    until_ms = math.inf if request.until_ms is None else request.until_ms
+    if request.until_ms is None:
+        until_ms = math.inf
+    else:
+        until_ms = request.until_ms
 
     def wanted(job: JobRecord) -> bool:
         submit = job.submit
@@ -255,8 +266,12 @@ def jobs_found(state: MasterState, prefix: str) -> JobsFound:
 
 def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAGE_BYTES) -> JobHistory:
     """Return a page of events, and the job's or task's current activity. Raises UnknownJob, UnknownTask."""
-    job, task = state.job(request.job), request.task
-    now = _job_activity(state, job) if task is None else _task_activity(state, job, task)
+    job = state.job(request.job)
+    task = request.task
+    if task is None:
+        now = _job_activity(state, job)
+    else:
+        now = _task_activity(state, job, task)
     events = (event for event in job.history.events() if event.number > request.after)
     wanted = (event for event in events if task is None or event.concerns(task))
     page, more = _page(wanted, bytes_max, request.limit)
@@ -273,7 +288,9 @@ def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: 
 
 def _job_activity(state: MasterState, job: JobRecord) -> str:
     waiting = waiting_for(state, job)
-    return f"{job.state}, waiting for {waiting}" if waiting else str(job.state)
+    if waiting:
+        return f"{job.state}, waiting for {waiting}"
+    return str(job.state)
 
 
 def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
@@ -298,7 +315,9 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
         return "split: waiting for its merges"
     if stage not in job.open_stages():
         return f"not schedulable: the job is {job.state}"
-    return "waiting for a slot" if state.sessions.live else "waiting for a worker: none is live"
+    if state.sessions.live:
+        return "waiting for a slot"
+    return "waiting for a worker: none is live"
 
 
 # --- map outputs and winners, for workers ----------------------------------------------------------------------------
@@ -328,20 +347,22 @@ def map_outputs(
     if None in sessions and not any(kind == EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
         raise Refused(f"map output of {job_id}/{name} is gone: no partition needs it any more", job=job_id)
     return MapOutputs(
-        stage.version,
-        [_block_owner(session) for session in sessions],
-        owner_column,
-        list(stage.done_attempt[rows]),
-        list(stage.done_token[rows]),
-        list(stage.digest[rows]),
-        list(stage.bytes[rows]),
+        version=stage.version,
+        owners=[_block_owner(session) for session in sessions],
+        owner=owner_column,
+        attempt=list(stage.done_attempt[rows]),
+        token=list(stage.done_token[rows]),
+        digest=list(stage.digest[rows]),
+        bytes=list(stage.bytes[rows]),
         more=rows.stop < len(stage.owner),
     )
 
 
 def _block_owner(session: WorkerSession | None) -> BlockOwner:
     """Describe the owner of an output. None represents a lost worker whose outputs are no longer needed."""
-    return BlockOwner(session.id, session.directory, session.address) if session else BlockOwner(SessionId(0), "", "")
+    if session:
+        return BlockOwner(session.id, session.directory, session.address)
+    return BlockOwner(SessionId(0), "", "")
 
 
 def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: int = PAGE_BYTES) -> Winners:
@@ -425,22 +446,48 @@ def worker_infos(
 
     `suspect` holds the sessions with overdue heartbeats. `avoided` maps avoided workers to the reason.
     """
-    infos, losses = [], state.event_log.losses()
+    infos = []
+    losses = state.event_log.losses()
     for session in state.sessions.live.values():
         running = [str(attempt.attempt) for attempt in _attempts_in_slots(state, session)]
         draining = state.sessions.is_draining(session)
         reason = state.sessions.draining.get(session.directory, "") or (avoided or {}).get(session.id, "")
-        condition = "draining" if draining else "avoided" if reason else "live"
-        condition = "suspect" if session.id in suspect else condition
+        if draining:
+            condition = "draining"
+        elif reason:
+            condition = "avoided"
+        else:
+            condition = "live"
+        if session.id in suspect:
+            condition = "suspect"
         infos.append(
-            WorkerInfo(session.name, session.address, session.pid, session.host.hostname, session.slots, condition,
-                       running, needed=outputs_needed(state, session.id) if draining else 0,
-                       reason=reason, load=(loads or {}).get(session.id))
-        )  # fmt: skip
+            WorkerInfo(
+                id=session.name,
+                address=session.address,
+                pid=session.pid,
+                host=session.host.hostname,
+                slots=session.slots,
+                state=condition,
+                running=running,
+                needed=outputs_needed(state, session.id) if draining else 0,
+                reason=reason,
+                load=(loads or {}).get(session.id),
+            )
+        )
     for session in state.sessions.lost.values():
         reason = losses.get(f"worker {session.name} ({session.address})", "")
-        infos.append(WorkerInfo(session.name, session.address, session.pid, session.host.hostname, session.slots,
-                                "lost", [], reason=reason))  # fmt: skip
+        infos.append(
+            WorkerInfo(
+                id=session.name,
+                address=session.address,
+                pid=session.pid,
+                host=session.host.hostname,
+                slots=session.slots,
+                state="lost",
+                running=[],
+                reason=reason,
+            )
+        )
     return sorted(infos, key=lambda info: (info.id, info.state))
 
 
@@ -479,12 +526,19 @@ class ChangeLog:
             for id in [id for id in versions if id not in state.jobs]:
                 del versions[id], self._changed[id]
         if self._cluster != state.event_log.count:
-            self._cluster, self._cluster_changed = state.event_log.count, index
+            self._cluster = state.event_log.count
+            self._cluster_changed = index
 
 
 def _change(job: JobRecord) -> JobChange:
     stages = [
-        StageChange(stage.spec.name, stage.spec.tasks, stage.done, len(stage.running), sum(stage.faults.values()))
+        StageChange(
+            name=stage.spec.name,
+            tasks=stage.spec.tasks,
+            done=stage.done,
+            running=len(stage.running),
+            failed=sum(stage.faults.values()),
+        )
         for stage in job.stages.values()
     ]
     return JobChange(job.submit.job, job.version, job.state, stages)

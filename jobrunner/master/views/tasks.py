@@ -38,14 +38,22 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
     stage = job.stage(request.stage)
     if stage is None:
         raise UnknownTask(f"stage: found {request.stage}, allowed: {', '.join(job.stages)}", job=request.job)
-    first, last = request.offset, min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
+    first = request.offset
+    last = min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
     runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]
     worker, began_ms, ran_ms, read_kib, written_kib = (runs[field::RUN_FIELDS] for field in range(RUN_FIELDS))
     return TaskColumns(
-        request.stage, first, stage.spec.tasks, job.submitted_ms, bytes(stage.state[first:last]),
-        began_ms=_little_endian(began_ms), ran_ms=_little_endian(ran_ms), worker=_little_endian(_short(worker)),
-        read_kib=_little_endian(read_kib), written_kib=_little_endian(written_kib),
-    )  # fmt: skip
+        stage=request.stage,
+        offset=first,
+        tasks=stage.spec.tasks,
+        submitted_ms=job.submitted_ms,
+        state=bytes(stage.state[first:last]),
+        began_ms=_little_endian(began_ms),
+        ran_ms=_little_endian(ran_ms),
+        worker=_little_endian(_short(worker)),
+        read_kib=_little_endian(read_kib),
+        written_kib=_little_endian(written_kib),
+    )
 
 
 def _short(column: "array[int]") -> "array[int]":
@@ -68,7 +76,8 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     job = state.job(request.job)
     dropped = job.unsuccessful_count - len(job.unsuccessful)
     page: list[AttemptInfo] = []
-    size, cursor = 0, request.after
+    size = 0
+    cursor = request.after
     limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
     for scanned, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
         size += len(big_integers.encode(infos)) if infos else 0
@@ -86,7 +95,9 @@ class _AttemptWalk:
     """
 
     def __init__(self, state: MasterState, job: JobRecord, request: GetAttempts) -> None:
-        self._state, self._job, self._request = state, job, request
+        self._state = state
+        self._job = job
+        self._request = request
         self._lost = {session.id: session for session in state.sessions.lost.values()}
 
     def __iter__(self) -> Iterator[_Step]:
@@ -140,7 +151,9 @@ class _AttemptWalk:
             yield info if session else msgspec.structs.replace(info, worker_id=worker)
 
     def _done(self, stage: Stage, partition: int) -> AssignedAttempt | None:
-        job, name, kind = self._job.submit.job, stage.spec.name, stage.spec.kind
+        job = self._job.submit.job
+        name = stage.spec.name
+        kind = stage.spec.kind
         if stage.spec.final:
             winner = self._state.locks.winner(job, name, partition)
             if winner is None:
@@ -160,6 +173,20 @@ def _info(
     began_ms: int | None,
     ended_ms: int | None = None,
 ) -> AttemptInfo:
-    address, number = (session.address, session.name) if session is not None else ("", None)
-    return AttemptInfo(one.attempt, one.token, one.kind, state, address, "", "", "", began_ms=began_ms,
-                       ended_ms=ended_ms, worker_id=number)  # fmt: skip
+    if session is not None:
+        address, number = (session.address, session.name)
+    else:
+        address, number = ("", None)
+    return AttemptInfo(
+        attempt=one.attempt,
+        token=one.token,
+        kind=one.kind,
+        state=state,
+        worker=address,
+        message="",
+        traceback="",
+        tail="",
+        began_ms=began_ms,
+        ended_ms=ended_ms,
+        worker_id=number,
+    )

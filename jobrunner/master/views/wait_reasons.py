@@ -66,10 +66,13 @@ def wait_reason(
         return _commit_task_reason(state, job, due, since_ms)
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
-    resources, shapes = job.submit.resources, state.assigned.shapes
+    resources = job.submit.resources
+    shapes = state.assigned.shapes
     if not fits_any(resources, shapes):
         return WaitReason(f"a worker with {resources} for each task", since_ms, describe_workers(shapes))
-    resource = _capacity_for(job) if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes) else ""
+    resource = ""
+    if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
+        resource = _capacity_for(job)
     resource = _whole_worker_for(job) or resource
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
@@ -83,7 +86,9 @@ def wait_reason(
 def waiting_for(state: MasterState, job: JobRecord) -> str | None:
     """Return only the text of `wait_reason`."""
     reason = wait_reason(state, job)
-    return reason.text if reason is not None else None
+    if reason is None:
+        return None
+    return reason.text
 
 
 def without_quorum(status: JobStatus) -> JobStatus:
@@ -102,7 +107,9 @@ def with_throttling(status: JobStatus, throttling: Throttling | None) -> JobStat
 
 
 def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
-    purpose = ", to finish or undo its publication" if access.is_outcome_unknown(job) else ""
+    purpose = ""
+    if access.is_outcome_unknown(job):
+        purpose = ", to finish or undo its publication"
     text = f"a worker that can {access.describe_requirement(job, needed)}{purpose}"
     return WaitReason(text, since_ms, access.describe_ineligible(state, job, needed))
 
@@ -129,7 +136,9 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since
     stage = job.commit_stages[StageName(due.value)]
     if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
         return _blocked_by_jobs(state, "its turn: earlier jobs are still starting", since_ms)
-    where = " on a worker that is not excluded" if job.exclusions.denied and not stage.running else ""
+    where = ""
+    if job.exclusions.denied and not stage.running:
+        where = " on a worker that is not excluded"
     return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
 
 
@@ -161,11 +170,16 @@ def _wants_slots(job: JobRecord) -> bool:
 
 
 def _slot_of(job: JobRecord) -> str:
-    return "a slot" if job.submit.queue == DEFAULT_QUEUE else f"a slot of queue {job.submit.queue}"
+    if job.submit.queue == DEFAULT_QUEUE:
+        return "a slot"
+    return f"a slot of queue {job.submit.queue}"
 
 
 def _capacity_for(job: JobRecord) -> str:
-    queue = "" if job.submit.queue == DEFAULT_QUEUE else f"in queue {job.submit.queue} and "
+    if job.submit.queue == DEFAULT_QUEUE:
+        queue = ""
+    else:
+        queue = f"in queue {job.submit.queue} and "
     return f"capacity for {job.submit.resources} {queue}at one worker"
 
 
@@ -181,14 +195,18 @@ def _whole_worker_for(job: JobRecord) -> str:
 def _full_queue(state: MasterState, job: JobRecord) -> str:
     """Return the job's queue if it is waiting despite free slots, so other queues are not the cause. Else ""."""
     queues = state.assigned.slots.queues
-    return job.submit.queue if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total else ""
+    if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
+        return job.submit.queue
+    return ""
 
 
 def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str = "") -> WaitReason:
     """Return a wait reason that names the jobs with the most slots, in `queue` or overall."""
     slots = state.assigned.slots
     ahead = tuple(JobAhead(id, state.jobs[id].submit.name, slots.jobs[id]) for id in slots.largest(state.jobs, queue))
-    behind = f"{ahead[0].name} uses {ahead[0].slots} of {state.assigned.slots_total}" if ahead else ""
+    behind = ""
+    if ahead:
+        behind = f"{ahead[0].name} uses {ahead[0].slots} of {state.assigned.slots_total}"
     return WaitReason(text, since_ms, behind, ahead)
 
 

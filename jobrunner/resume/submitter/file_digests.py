@@ -43,7 +43,10 @@ def package_digest(name: str) -> PackageDigest:
         if spec is None:
             return PackageDigest()
         roots = list(spec.submodule_search_locations or ())
-        files = list(islice(_files(roots), _FILES_MAX + 1)) if roots else [spec.origin or ""]
+        if roots:
+            files = list(islice(_files(roots), _FILES_MAX + 1))
+        else:
+            files = [spec.origin or ""]
         if len(files) > _FILES_MAX or sum(map(os.path.getsize, files)) > _BYTES_MAX:
             records = (record for root in roots or files for record in _direct_records(os.path.dirname(root)))
             own = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)

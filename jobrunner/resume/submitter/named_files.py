@@ -9,7 +9,10 @@ import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
 
-_FILES_MAX, _DIRECTORIES_MAX, _LEVELS, _PATH_CHARS_MAX = 100, 20, 2, 1_000
+_FILES_MAX = 100
+_DIRECTORIES_MAX = 20
+_LEVELS = 2
+_PATH_CHARS_MAX = 1_000
 _SUFFIX = (
     r"\.(?i:parquet|pq|arrow|feather|ipc|orc|avro|[ct]sv|txt|(?:nd|geo)?jsonl?|xml|xlsx?|db|sqlite3?|duckdb|mmdb|np[yz]"
     r"|h5|hdf5|nc|mat|onnx|safetensors|gguf|pth?|bin|model|faiss|index|shp|gpkg|tiff?|tar|tgz|gz|bz2|zst)"

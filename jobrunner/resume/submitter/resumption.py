@@ -104,7 +104,9 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
     """
     from jobrunner.resume.matching import History
 
-    shared = checkpoint_store(checkpoint, key) if checkpoint else None
+    shared = None
+    if checkpoint:
+        shared = checkpoint_store(checkpoint, key)
     holders: dict[str, list[Store]] = {}
 
     def read(store: Store, action: Callable[[Store], None]) -> None:
@@ -170,12 +172,27 @@ class Resumption:
         self, scope: str, settings: ResumeSection, checkpoint: str, kept: KeptWork | None, *, ignores_code: bool
     ) -> None:
         """Look for earlier work unless `kept` is None. Raises the errors of `find_history`."""
-        self._settings, self._checkpoint, self._is_resuming = settings, checkpoint, kept is not None
-        self._key = checkpoint_key(checkpoint, scope, settings) if checkpoint else ""
-        self._history = None if kept is None else find_history(scope, kept, checkpoint, self._key)
-        self._run, self._ignores_code = new_id(), ignores_code
-        self._lineage = self._history.lineage if self._history else scope + self._run
-        self._slots = self._history.latest.slots if self._history else 0
+        self._settings = settings
+        self._checkpoint = checkpoint
+        self._is_resuming = kept is not None
+        if checkpoint:
+            self._key = checkpoint_key(checkpoint, scope, settings)
+        else:
+            self._key = ""
+        if kept is None:
+            self._history = None
+        else:
+            self._history = find_history(scope, kept, checkpoint, self._key)
+        self._run = new_id()
+        self._ignores_code = ignores_code
+        if self._history:
+            self._lineage = self._history.lineage
+        else:
+            self._lineage = scope + self._run
+        if self._history:
+            self._slots = self._history.latest.slots
+        else:
+            self._slots = 0
         self._code: JobCodeFingerprints | None = None
 
     def planned_slots(self, slots: Callable[[], int]) -> Callable[[], int]:
@@ -196,15 +213,24 @@ class Resumption:
         """Return the cut points of the last run, if its first stage had the same code and number of reducers."""
         if self._history is None or self._code is None or not isinstance(job.first.partition, TotalOrder):
             return None
-        latest, code = self._history.latest, next(iter(self._code.stages.values()))
+        latest = self._history.latest
+        code = next(iter(self._code.stages.values()))
         is_same = self._ignores_code or _limited(code.parts).items() <= latest.fingerprints[0].parts.items()
         cuts = next((stage.shuffle.cuts for stage in latest.stages if stage.shuffle.cuts is not None), None)
-        return cuts if is_same and cuts is not None and len(cuts) == reducers - 1 else None
+        if is_same and cuts is not None and len(cuts) == reducers - 1:
+            return cuts
+        return None
 
     def complete(self, plan: JobPlan) -> JobPlan:
         """Add the fingerprints and the reusable tasks to a plan, and report them. Raises SpecError."""
         if self._code is not None:
-            resume = ResumePlan(self._lineage, self._run, self._settings.bytes_max, self._checkpoint, self._slots)
+            resume = ResumePlan(
+                lineage=self._lineage,
+                run=self._run,
+                bytes_max=self._settings.bytes_max,
+                checkpoint=self._checkpoint,
+                slots=self._slots,
+            )
             resume = replace(resume, checkpoint_key=self._key)
             plan = self._code.added_to(replace(plan, resume=resume), self._history)
         if self._history is not None and self._code is not None:
@@ -248,15 +274,22 @@ class JobCodeFingerprints:
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         steps: list[StepCode] = snapshot.steps
         functions = [one for step in steps for one in (step.map, *step.maps, step.reduce, step.combine, step.partition)]
-        formats, nodes = steps[0].formats, job.stages
+        formats = steps[0].formats
+        nodes = job.stages
         named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
         self._frames: dict[tuple[str, int], CodeFingerprint] = {}
         ends = iter([*[node.first_source for node in nodes if not node.parents][1:], len(job.sources)])
         for node in nodes:
             for source in (0,) if node.parents else range(node.first_source, next(ends)):
-                step = steps[node.step] if node.parents else steps[node.step].for_source(source)
-                roles = {"reduce function": step.reduce} if node.is_reduce else _map_roles(step)
+                if node.parents:
+                    step = steps[node.step]
+                else:
+                    step = steps[node.step].for_source(source)
+                if node.is_reduce:
+                    roles = {"reduce function": step.reduce}
+                else:
+                    roles = _map_roles(step)
                 roles["input format"] = None if node.parents else formats.get(source)
                 if node.output:  # Other stages leave their named outputs to a side stage.
                     roles |= named | {f"format of output {node.output}": formats.get(node.output)}
@@ -276,7 +309,8 @@ class JobCodeFingerprints:
     def added_to(self, plan: JobPlan, history: "History | None") -> JobPlan:
         """Return the plan with its fingerprints, and with the class numbers of the rows in `history`."""
         assert plan.resume is not None
-        bundle, run = self.fingerprinter.bundle, plan.resume.run
+        bundle = self.fingerprinter.bundle
+        run = plan.resume.run
         shared = {
             f"the job's {name}": digest(value) for name, value in asdict(plan).items() if name not in _PLAN_IGNORED
         }
@@ -299,7 +333,15 @@ class JobCodeFingerprints:
             }
             files = self.fingerprinter.named_files(code, plan.params)
             fingerprints.append(
-                Fingerprint(name, source, parts, tuple(sorted(variables)), code.uses_position, frame, files)
+                Fingerprint(
+                    stage=name,
+                    source=source,
+                    parts=parts,
+                    variables=tuple(sorted(variables)),
+                    uses_position=code.uses_position,
+                    frame=frame,
+                    files=files,
+                )
             )
         # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
         earlier = history.latest.classes if history else ()

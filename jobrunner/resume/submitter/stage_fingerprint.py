@@ -69,7 +69,8 @@ class JobFingerprinter:
     """A source of fingerprints for the stages of one job, given its snapshot and its code bundle."""
 
     def __init__(self, snapshot: JobSnapshot, bundle: Bundle) -> None:
-        self.snapshot, self.bundle = snapshot, bundle
+        self.snapshot = snapshot
+        self.bundle = bundle
         self.statements = {
             "__main__" if module.name == MAIN_ALIAS else module.name: _statements(module.source)
             for module in bundle.modules
@@ -91,7 +92,8 @@ class JobFingerprinter:
         """
         classes = self.snapshot.classes
         names = [f"{kind.__module__}.{kind.__qualname__}{_field_names(kind) or ''}" for kind in classes]
-        counts, seen = Counter(names), Counter[str]()
+        counts = Counter(names)
+        seen = Counter[str]()
         for number, kind in enumerate(classes):
             if counts[names[number]] > 1:
                 names[number] += f" {digest(self.of({'class': kind}).parts)}"
@@ -118,7 +120,8 @@ class JobFingerprinter:
 
     def packages(self, names: Iterable[str]) -> dict[str, str]:
         """Return the digests of these installed packages, and of those that the small ones import."""
-        found, unread = dict[str, str](), list(names)
+        found = dict[str, str]()
+        unread = list(names)
         for name in unread:
             if name not in found and name not in sys.stdlib_module_names and name not in ("jobrunner", ""):
                 if name not in self._packages:
@@ -154,7 +157,9 @@ def _statements(source: bytes) -> list[_Statement]:
 
 
 def _statement(statement: ast.stmt) -> _Statement:
-    binds, calls, modifies = set[str](), set[str](), set[str]()
+    binds = set[str]()
+    calls = set[str]()
+    modifies = set[str]()
     nodes: list[ast.AST] = [statement]
     for node in nodes:
         match node:
@@ -180,13 +185,21 @@ def _statement(statement: ast.stmt) -> _Statement:
 
 def _root(node: ast.expr) -> str:
     while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
-        node = node.func if isinstance(node, ast.Call) else node.value
-    return node.id if isinstance(node, ast.Name) else ""
+        if isinstance(node, ast.Call):
+            node = node.func
+        else:
+            node = node.value
+    if not isinstance(node, ast.Name):
+        return ""
+    return node.id
 
 
 def _called(node: ast.expr) -> str:
     """Return `c` for `a.b.c(...)`, and for the decorator `a.b.c`."""
-    function = node.func if isinstance(node, ast.Call) else node
+    if isinstance(node, ast.Call):
+        function = node.func
+    else:
+        function = node
     return str(getattr(function, "attr", None) or getattr(function, "id", ""))
 
 
@@ -213,10 +226,18 @@ def _package_of(value: Any) -> str:
     """Return the top-level module that defines a module, function, class or instance."""
     if isinstance(value, ModuleType):
         return value.__name__.partition(".")[0]
-    owner = getattr(value, "__self__", None) if callable(value) else None
-    owner = value if owner is None or isinstance(owner, ModuleType) else owner
-    name = getattr(owner, "__module__", None) if callable(owner) else type(owner).__module__
-    return name.partition(".")[0] if isinstance(name, str) else ""
+    owner = None
+    if callable(value):
+        owner = getattr(value, "__self__", None)
+    if owner is None or isinstance(owner, ModuleType):
+        owner = value
+    if callable(owner):
+        name = getattr(owner, "__module__", None)
+    else:
+        name = type(owner).__module__
+    if not isinstance(name, str):
+        return ""
+    return name.partition(".")[0]
 
 
 # --- one stage -------------------------------------------------------------------------------------------------------
@@ -264,7 +285,8 @@ class _StageSnapshot(JobSnapshot):
         super()._add_function(function)
         if (module := module_of_globals(function)) is None or not self.is_own(module.__name__):
             return
-        code, namespace = function.__code__, function.__globals__
+        code = function.__code__
+        namespace = function.__globals__
         modules = {name: namespace[name] for name in global_names(code) if isinstance(namespace.get(name), ModuleType)}
         modules = {name: value for name, value in modules.items() if self.is_own(value.__name__)}
         for name in modules.keys() & _passed_globals(code) if modules else ():  # The callee may read any attribute.
@@ -277,7 +299,8 @@ class _StageSnapshot(JobSnapshot):
         is_new = id(kind) not in self.class_numbers
         super()._add_class(kind)
         if is_new and self.is_own(kind.__module__) and isinstance(hints := vars(kind).get("__annotations__"), dict):
-            words, namespace = re.findall(r"\w+", repr([*hints.values()])), vars(sys.modules[kind.__module__])
+            words = re.findall(r"\w+", repr([*hints.values()]))
+            namespace = vars(sys.modules[kind.__module__])
             words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
             self.names |= dict.fromkeys(words)
             self._add_globals(kind.__module__, words)
@@ -292,7 +315,10 @@ class _StageSnapshot(JobSnapshot):
         super()._add_imports(codes, package)
 
     def _add_value(self, value: Any, place: Place) -> None:
-        function = value.__func__ if isinstance(value, staticmethod | classmethod) else value
+        if isinstance(value, staticmethod | classmethod):
+            function = value.__func__
+        else:
+            function = value
         if isinstance(place[0], int) and id(function) in self._other_methods:
             self._skipped.append((value, place))
         else:
@@ -301,7 +327,8 @@ class _StageSnapshot(JobSnapshot):
     def _add_skipped(self) -> bool:
         """Add the methods of other stages that this one may call. Return whether there were any."""
         is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
-        skipped, self._skipped = self._skipped, []
+        skipped = self._skipped
+        self._skipped = []
         for value, (number, name) in skipped:
             kind = self.classes[int(number)]
             is_foreign = has_foreign_metaclass(kind) or not all(
@@ -348,7 +375,8 @@ class _StageSnapshot(JobSnapshot):
         """Return whether a statement may change the behavior of a library that the functions use."""
         namespace = vars(sys.modules[module])
         for name in namespace.keys() & (statement.calls | statement.modifies):
-            value, package = namespace[name], _package_of(namespace[name])
+            value = namespace[name]
+            package = _package_of(namespace[name])
             if self.is_own(package) and name in statement.calls and isinstance(value, FunctionType | ModuleType):
                 return True  # A function of the job may configure anything.
             if self._may_use(package) and (callable(value) or isinstance(value, ModuleType)):
@@ -395,7 +423,8 @@ class _StageSnapshot(JobSnapshot):
         if known is None or known.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in known.code):
             super()._read_value(one)
             return
-        one.fingerprint, one.handle = known.fingerprint, known.handle
+        one.fingerprint = known.fingerprint
+        one.handle = known.handle
         for part in known.code:
             self.visit(part)
 
@@ -449,7 +478,9 @@ class _StageSnapshot(JobSnapshot):
         owner, name = place
         if isinstance(owner, int):
             return f"{self._label(self.classes[owner])}.{name}"
-        return f"{owner}.{name}" if owner else f"the {name}"
+        if owner:
+            return f"{owner}.{name}"
+        return f"the {name}"
 
     # --- the result ---
 
@@ -477,7 +508,9 @@ class _StageSnapshot(JobSnapshot):
         documented = (*self._functions.values(), *self.classes)
         docstrings = {one.__doc__ for one in documented if isinstance(one.__doc__, str)}
         texts = frozenset(self._texts - docstrings if may_read_unseen(self._packages, self.names) else ())
-        return CodeFingerprint(parts, self._doubts, variables, "attempt_id" in self.names, texts)
+        return CodeFingerprint(
+            parts=parts, doubts=self._doubts, variables=variables, uses_position="attempt_id" in self.names, texts=texts
+        )
 
     def _is_created_by_import(self, place: Place) -> bool:
         module, name = self._global_of(place)
@@ -485,7 +518,8 @@ class _StageSnapshot(JobSnapshot):
 
     def _module_parts(self) -> dict[str, str]:
         """Hash the modules that only tasks import, the installed packages, and their process-wide settings."""
-        parts, shipped = {}, {module.name for module in self._job.bundle.modules}
+        parts = {}
+        shipped = {module.name for module in self._job.bundle.modules}
         for name in sorted(self._imported):
             if name in shipped and name not in sys.modules:
                 parts[f"module {name}"] = self.fingerprint(list(code_of_unimported(name)[0])[:1]).hex()

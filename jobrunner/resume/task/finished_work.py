@@ -98,7 +98,11 @@ class _Attempt(TaskStorage):
     def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
         resume = plan.resume
         assert resume is not None
-        self._run, self._start, self._plan, self._resume, self._progress = run, run.start, plan, resume, progress
+        self._run = run
+        self._start = run.start
+        self._plan = plan
+        self._resume = resume
+        self._progress = progress
         self._local = run.finished if resume.bytes_max else ()
         self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key) if resume.checkpoint else None
         self._environment = environment_of(resume.variables)
@@ -109,7 +113,8 @@ class _Attempt(TaskStorage):
         self._schemas = run.start.schemas | ({stage.output: run.start.schema} if stage and run.start.schema else {})
 
     def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
-        stage, marks = self._start.attempt.stage, dict[str, int]()
+        stage = self._start.attempt.stage
+        marks = dict[str, int]()
         for find in self._sources():
             try:
                 store, record = find()
@@ -138,7 +143,9 @@ class _Attempt(TaskStorage):
             doubt=observed.doubt,
         )
         self._keep(record)
-        return replace(done, counters=done.counters | marks) if marks else done
+        if marks:
+            return replace(done, counters=done.counters | marks)
+        return done
 
     def close(self) -> None:
         for copy in self._files.values():
@@ -149,7 +156,8 @@ class _Attempt(TaskStorage):
 
     def _sources(self) -> Iterator[Callable[[], tuple[Store, FinishedTask]]]:
         """Yield a function for each place where the task's work may be. They raise _NotReusable."""
-        earlier, attempt = self._start.earlier, self._start.attempt
+        earlier = self._start.earlier
+        attempt = self._start.attempt
         if earlier is not None and earlier.address:
             yield lambda: self._earlier_attempt(self._open(WORKER + earlier.address))
         if earlier is not None and (checkpoint := self._checkpoint) is not None:
@@ -169,7 +177,8 @@ class _Attempt(TaskStorage):
         return store, record
 
     def _earlier_run(self, journal: int, offset: int, length: int) -> tuple[Store, FinishedTask]:
-        resume, stage = self._resume, self._start.attempt.stage
+        resume = self._resume
+        stage = self._start.attempt.stage
         url, name = resume.journals[journal]
         store = self._open(url)
         with self._reading(store):
@@ -226,14 +235,17 @@ class _Attempt(TaskStorage):
 
     def _copy(self, store: Store, record: FinishedTask, marks: dict[str, int]) -> Done:
         """Make a record's files the output of this attempt, and return its report. Raises _NotReusable."""
-        start, report = self._start, record.report
+        start = self._start
+        report = record.report
         if record.input != self._input():
             raise _NotReusable("a task that they read produced different output")
         counters = params.with_current_parameters(report.counters, self._plan.params)
         report = replace(report, attempt=start.attempt, token=start.token, counters=counters)
         if isinstance(report, OutputDone):
             return replace(report, files=self._copy_parts(store, record, report.files))
-        return replace(report, bytes=self._copy_block(store, record, report, marks)) if record.block else report
+        if record.block:
+            return replace(report, bytes=self._copy_block(store, record, report, marks))
+        return report
 
     def _chunks(self, store: Store, name: str) -> Iterator[bytes]:
         with self._reading(store):
@@ -264,7 +276,9 @@ class _Attempt(TaskStorage):
                 writer = output.create(self._renumbered(file), file.output)
                 for chunk in self._chunks(store, kept):
                     writer.write(chunk)
-                writer.records, writer.types, writer.schema = file.records, file.types, file.schema
+                writer.records = file.records
+                writer.types = file.types
+                writer.schema = file.schema
                 writer.flush()
                 copied = writer.describe(file.output)
                 if (copied.bytes, copied.checksum) != (file.bytes, file.checksum):
@@ -287,7 +301,8 @@ class _Attempt(TaskStorage):
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
         self.close()  # A copy that turned out to be damaged has created the same files.
-        self._writers, self._files = [], {}
+        self._writers = []
+        self._files = {}
         return _WatchedFiles(super().open_attempt(plan, start), self._watch)
 
     def _watch(self, output: str, writer: OutputWriter) -> None:
@@ -303,7 +318,8 @@ class _Attempt(TaskStorage):
 
     def _keep(self, record: FinishedTask, source: Store | None = None) -> None:
         """Store an attempt's result. If it was copied from a `source`, that store's files are not written again."""
-        done, resume = record.report, self._resume
+        done = record.report
+        resume = self._resume
         has_block = isinstance(done, MapDone) and done.bytes > 0
         parts = [self._files.get(writer.name, "") for _, writer in self._writers]
         if isinstance(done, OutputDone):  # The report may have only summaries.
@@ -380,7 +396,9 @@ class _Attempt(TaskStorage):
             store.write(name, [encode_records(self._environment, record)])
         except OSError as error:
             is_unshared = is_local(store.url) and isinstance(error, FileNotFoundError)
-            hint = "; it must be storage that the submitter and all workers share" if is_unshared else ""
+            hint = ""
+            if is_unshared:
+                hint = "; it must be storage that the submitter and all workers share"
             raise StorageFailed(f"cannot write to the checkpoint: {error}{hint}") from None
 
 
@@ -388,8 +406,10 @@ class _WatchedFiles:
     """The output files of an attempt, with a callback for each new one."""
 
     def __init__(self, files: AttemptFiles, on_create: Callable[[str, OutputWriter], None]) -> None:
-        self._files, self._on_create = files, on_create
-        self.seal, self.discard = files.seal, files.discard
+        self._files = files
+        self._on_create = on_create
+        self.seal = files.seal
+        self.discard = files.discard
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         writer = self._files.create(file_name, output)
@@ -410,7 +430,9 @@ class _Copy:
     """A local copy of a file that is written to an object store. With `bytes_max`, it is dropped if it does not fit."""
 
     def __init__(self, path: str, bytes_max: int | None) -> None:
-        self._path, self._bytes_max, self._bytes = path, bytes_max, 0
+        self._path = path
+        self._bytes_max = bytes_max
+        self._bytes = 0
         self.write(b"")
 
     def write(self, data: bytes | memoryview) -> None:
@@ -445,7 +467,8 @@ def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
 
 def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
     """Return the `FinishedTask.reads` of the attempt that has just run in this process."""
-    asked, drawn = params.asked, drawn_generators()
+    asked = params.asked
+    drawn = drawn_generators()
     reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
     if any(drawn) or params.TASK_NUMBER in asked or has_side_partitions:  # The number selects the side partition.
         reads.append(records.POSITION)

@@ -220,7 +220,10 @@ class ReadObserver:
                 continue
             was_temporary_link = file.version and not os.path.exists(absolute)
             path = file.real if was_temporary_link else file.path
-            files = self._last_input if file.is_input else self._remembered
+            if file.is_input:
+                files = self._last_input
+            else:
+                files = self._remembered
             files.add((escape_surrogates(path), file.version))
 
     # --- events ---
@@ -269,7 +272,10 @@ class ReadObserver:
             return
         path = os.fsdecode(directory or ".")
         is_searched = path in sys.path or path == os.getcwd()
-        ignored = _MODULE_LISTING if is_searched else _MODULE_SEARCH
+        if is_searched:
+            ignored = _MODULE_LISTING
+        else:
+            ignored = _MODULE_SEARCH
         if not is_installed(path + os.sep) and _is_for_job(unless=ignored):
             self._note_read(path)
 
@@ -286,7 +292,10 @@ class ReadObserver:
             self._note_read(path)
 
     def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
-        words = [arguments] if isinstance(arguments, str | bytes | os.PathLike) else list(arguments)
+        if isinstance(arguments, str | bytes | os.PathLike):
+            words = [arguments]
+        else:
+            words = list(arguments)
         command = " ".join(map(os.fsdecode, [program or "", *words]))
         if _is_for_job() and _starts_python(command):
             self._add_doubt(_CHILD_STARTED)

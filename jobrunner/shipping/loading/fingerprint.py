@@ -64,7 +64,10 @@ class Fingerprinter:
 
         A value that is nested too deeply has an empty fingerprint, which callers must never treat as a match.
         """
-        self.size, self.has_own_instance, self.handle, self._is_ordered = 0, False, None, is_ordered
+        self.size = 0
+        self.has_own_instance = False
+        self.handle = None
+        self._is_ordered = is_ordered
         try:
             return self._hash("", [value])[0]
         except RecursionError:
@@ -117,7 +120,9 @@ class Fingerprinter:
         elif kind is dict and self._is_ordered:
             result = self._hash("dict", [*value, *value.values()])
         elif kind in (dict, set, frozenset):
-            parts = zip(map(self._of, value), map(self._of, value.values()), strict=True) if kind is dict else None
+            parts = None
+            if kind is dict:
+                parts = zip(map(self._of, value), map(self._of, value.values()), strict=True)
             written = [marshal.dumps(part, _MARSHAL_VERSION) for part in parts or map(self._of, value)]
             result = self._hash(kind.__name__, sorted(written))
         else:
@@ -137,7 +142,10 @@ class Fingerprinter:
     def _of_object(self, value: Any) -> Any:
         kind = type(value)
         if issubclass(kind, type):
-            number = None if self._classes_by_name else self.class_numbers.get(id(value))
+            if self._classes_by_name:
+                number = None
+            else:
+                number = self.class_numbers.get(id(value))
             return ("class", f"{_plain_name(value.__module__)}.{value.__qualname__}" if number is None else number)
         if issubclass(kind, ModuleType):
             return "module", _plain_name(value.__name__)
@@ -169,7 +177,9 @@ class Fingerprinter:
         return self._hash("function", parts)
 
     def _of_instance(self, value: Any) -> Any:
-        kind, opaque, is_container = type(value), self._opaque, type(value).__module__ in CONTAINER_MODULES
+        kind = type(value)
+        opaque = self._opaque
+        is_container = type(value).__module__ in CONTAINER_MODULES
         if is_generator(value):
             self.generators[id(value)] = value
         try:
@@ -184,7 +194,10 @@ class Fingerprinter:
         if id(kind) in self.class_numbers:
             self.has_own_instance = True
         elif self._opaque > opaque and not is_container:  # Handles, such as clients, differ per process.
-            self.handle = self.handle if kind.__module__ in ("_thread", "threading") else kind
+            if kind.__module__ in ("_thread", "threading"):
+                self.handle = self.handle
+            else:
+                self.handle = kind
             return "handle", kind.__qualname__
         return result
 
@@ -221,14 +234,19 @@ def look_up(owner: Any, path: str) -> Any:
         if owner is None or owner is MISSING:
             return MISSING
         has_namespace = isinstance(owner, ModuleType | type)
-        owner = vars(owner).get(name, MISSING) if has_namespace else getattr(owner, name, MISSING)
+        if has_namespace:
+            owner = vars(owner).get(name, MISSING)
+        else:
+            owner = getattr(owner, name, MISSING)
     return owner
 
 
 def module_of_globals(function: FunctionType) -> ModuleType | None:
     """Return the imported module that provides the function's globals, if any."""
     module = sys.modules.get(function.__globals__.get("__name__") or "")
-    return module if getattr(module, "__dict__", None) is function.__globals__ else None
+    if getattr(module, "__dict__", None) is function.__globals__:
+        return module
+    return None
 
 
 def nested_code(code: CodeType) -> Iterable[CodeType]:
@@ -253,4 +271,6 @@ def global_names(code: CodeType) -> list[str]:
 
 
 def _plain_name(module: Any) -> Any:
-    return "__main__" if module == MAIN_ALIAS else module
+    if module == MAIN_ALIAS:
+        return "__main__"
+    return module

@@ -57,7 +57,8 @@ _created: set[str] = set()  # Paths created by the import, which it may therefor
 def importing() -> Iterator[None]:
     """Forbid starting jobs and clusters, and hide the worker's command line from imported modules."""
     os.environ[_IMPORTING] = "1"
-    arguments, sys.argv = sys.argv, sys.argv[:1]
+    arguments = sys.argv
+    sys.argv = sys.argv[:1]
     try:
         yield
     finally:
@@ -176,7 +177,9 @@ class _BundleLoader(SourceFileLoader):
         self._skipped = 0
 
     def get_data(self, path: str) -> bytes:
-        return self._module.source if path == self.path else super().get_data(path)
+        if path == self.path:
+            return self._module.source
+        return super().get_data(path)
 
     def path_stats(self, path: str) -> dict[str, float]:
         raise OSError("cached bytecode may not match the submitted source")
@@ -251,7 +254,9 @@ class _WithoutTableWrites(ast.NodeTransformer):
                 reason = ast.Constant(f"a worker's import must not write tables: {FIX}")
                 refusal = ast.Raise(ast.Call(ast.Name("PermissionError", ast.Load()), [reason], []))
                 return ast.fix_missing_locations(ast.copy_location(refusal, node))
-        return self.generic_visit(node) if isinstance(node, ast.stmt | ast.Module) else node
+        if isinstance(node, ast.stmt | ast.Module):
+            return self.generic_visit(node)
+        return node
 
 
 def _compile_with_handlers(tree: ast.Module, file: str) -> CodeType:

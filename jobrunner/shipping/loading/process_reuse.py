@@ -120,7 +120,8 @@ def _is_stateless(value: Any) -> bool:
         return True
     if not callable(value):
         return False
-    module, name = getattr(value, "__module__", None), getattr(value, "__name__", None)
+    module = getattr(value, "__module__", None)
+    name = getattr(value, "__name__", None)
     if not (isinstance(module, str) and isinstance(name, str) and _is_stateless_module(module.lstrip("_"))):
         return False
     return not _UNSAFE_NAMES.fullmatch(name) and look_up(sys.modules.get(module), name) is value

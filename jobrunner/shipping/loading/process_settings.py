@@ -91,7 +91,10 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
 
 def apply_variables(variables: Mapping[bytes, bytes]) -> None:
     """Set the result of `read_variables`, except for variables that this worker was started with."""
-    inherited = portable.initial_environment() if variables else {}
+    if variables:
+        inherited = portable.initial_environment()
+    else:
+        inherited = {}
     for name, value in (map(os.fsdecode, pair) for pair in variables.items()):
         if name not in inherited:
             os.environ[name] = value

@@ -155,13 +155,20 @@ class _Restorer(Fingerprinter):
 
     def _resolve(self, reference: tuple[str, Any]) -> Any:
         kind, key = reference
-        return self._modules[key] if kind == "module" else self._class(key) if kind == "class" else self._values[key]
+        if kind == "module":
+            return self._modules[key]
+        if kind == "class":
+            return self._class(key)
+        return self._values[key]
 
     def _owner(self, place: Place) -> Any:
-        return self._modules[place[0]] if isinstance(place[0], str) else self._classes[place[0]]
+        if isinstance(place[0], str):
+            return self._modules[place[0]]
+        return self._classes[place[0]]
 
     def _assign(self, place: Place, value: Any) -> None:
-        owner, name = self._owner(place), place[1]
+        owner = self._owner(place)
+        name = place[1]
         if "." not in name and look_up(owner, name) is not value:  # Dotted paths into a Job are read-only.
             setattr(owner, name, value)
 
@@ -180,12 +187,14 @@ class _Restorer(Fingerprinter):
             self._unset += [(kind, name, data) for name, data in record.internals.items()]
             if record.place is not None:
                 self._assign(record.place, kind)
-        self._classes[number], self.class_numbers[id(kind)] = kind, number
+        self._classes[number] = kind
+        self.class_numbers[id(kind)] = number
         return kind  # type: ignore[no-any-return]
 
     def _set_internals(self, *, is_last_try: bool) -> None:
         """Set the internals of rebuilt classes. This takes two passes: instances and internals can need each other."""
-        unset, self._unset = self._unset, []
+        unset = self._unset
+        self._unset = []
         for kind, name, data in unset:
             try:
                 setattr(kind, name, _Unpickler(data, self._resolve).load())
@@ -212,7 +221,9 @@ class _Restorer(Fingerprinter):
                 warn(f"{value.name} cannot be compared with the submitter's value; tasks use the one "
                      "created by this worker's import")  # fmt: skip
                 return one
-        outcome = "produces a value that differs from the submitter's" if candidates else "does not set it"
+        outcome = "does not set it"
+        if candidates:
+            outcome = "produces a value that differs from the submitter's"
         raise Fatal(
             f"{value.name} cannot be sent to workers ({value.problem}), and the import on this worker {outcome}; build "
             "it at import from data that every worker has (sort what comes from a set), or in setup(), or in a "

@@ -147,8 +147,14 @@ class _ModuleSearch:
             name = self._unread.pop()
             spec = self._spec(name)
             assert spec is not None, name
-            search = None if spec.submodule_search_locations is None else [*spec.submodule_search_locations]
-            package = name.rpartition(".")[0] if search is None else name
+            if spec.submodule_search_locations is None:
+                search = None
+            else:
+                search = [*spec.submodule_search_locations]
+            if search is None:
+                package = name.rpartition(".")[0]
+            else:
+                package = name
             if not spec.has_location:
                 self._found[name] = ModuleSource(name, "", search=search)
                 continue
@@ -156,25 +162,39 @@ class _ModuleSearch:
             # The pytest loader provides neither source nor code.
             loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(name, spec.origin)
             source = loader.get_data(spec.origin)
-            self._found[name] = ModuleSource(name, spec.origin, source, search, name in sys.modules)
+            self._found[name] = ModuleSource(
+                name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
+            )
             self.scan(_compiled(source, spec.origin), package=package)
         return [self._found[name] for name in sorted(self._found)]
 
     def _spec(self, name: str) -> ModuleSpec | None:
         """Return the spec of a local module, or None for any other name."""
         if name not in self._specs:
-            spec = _loaded_spec(name) if name in sys.modules else self._find(name)
-            self._specs[name] = spec if spec is not None and _is_local(spec) else None
+            if name in sys.modules:
+                spec = _loaded_spec(name)
+            else:
+                spec = self._find(name)
+            if spec is not None and _is_local(spec):
+                self._specs[name] = spec
+            else:
+                self._specs[name] = None
         return self._specs[name]
 
     def _find(self, name: str) -> ModuleSpec | None:
         """Find a module's spec without importing its parent packages."""
         above = name.rpartition(".")[0]
         if not above:
-            return None if name in sys.stdlib_module_names else importlib.util.find_spec(name)
+            if name in sys.stdlib_module_names:
+                return None
+            return importlib.util.find_spec(name)
         package = self._spec(above)
-        search = package.submodule_search_locations if package is not None else None
-        return None if search is None else PathFinder.find_spec(name, search)
+        search = None
+        if package is not None:
+            search = package.submodule_search_locations
+        if search is None:
+            return None
+        return PathFinder.find_spec(name, search)
 
 
 def _is_installed_here(name: str) -> bool:
@@ -194,8 +214,12 @@ def _loaded_spec(name: str) -> ModuleSpec | None:
     """Return the spec of the imported module `name`, or None for `__main__` and module aliases."""
     module = sys.modules.get(name)
     # Avoid getattr, which would trigger the import of a lazy module.
-    spec = module.__dict__.get("__spec__") if isinstance(module, ModuleType) else None
-    return spec if isinstance(spec, ModuleSpec) and spec.name == name else None
+    spec = None
+    if isinstance(module, ModuleType):
+        spec = module.__dict__.get("__spec__")
+    if isinstance(spec, ModuleSpec) and spec.name == name:
+        return spec
+    return None
 
 
 def _is_local(spec: ModuleSpec) -> bool:

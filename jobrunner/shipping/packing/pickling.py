@@ -67,7 +67,17 @@ def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, spools: Spools, *, 
     files = _side_files(job, spools, bytes_max // _FILES_SHARE)
     requirements = _requirements(job)
     texts = _function_sources(snapshot.codes, modules)
-    bundle = Bundle(b"", _sys_path(job), python, modules, texts, files, requirements, installed, job.keeps_processes)
+    bundle = Bundle(
+        pickled=b"",
+        sys_path=_sys_path(job),
+        python=python,
+        modules=modules,
+        texts=texts,
+        files=files,
+        requirements=requirements,
+        installed=installed,
+        reuse_processes=job.keeps_processes,
+    )
     sizes = {module.name: len(module.source) for module in modules}
     sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
     taken = sum(sizes.values()) + sum(map(len, texts.values()))
@@ -132,7 +142,10 @@ def _custom_formats(job: JobDefinition) -> dict[int | str, Any]:
 
 
 def _code_of(step: Step, limits: CallLimits | None) -> StepCode:
-    partition = None if isinstance(step.partition, TotalOrder) else step.partition
+    if isinstance(step.partition, TotalOrder):
+        partition = None
+    else:
+        partition = step.partition
     return StepCode(map=step.map, reduce=step.reduce, combine=step.combine, partition=partition, limits=limits)
 
 
@@ -146,7 +159,10 @@ def _functions(job: JobDefinition) -> Iterator[tuple[str, Any]]:
 
 def _sys_path(job: JobDefinition) -> list[str]:
     """Return the directories that workers prepend to sys.path: the script's and the functions' import roots."""
-    paths = [os.path.abspath(sys.path[0] or ".")] if sys.path else []
+    if sys.path:
+        paths = [os.path.abspath(sys.path[0] or ".")]
+    else:
+        paths = []
     for _, function in _functions(job):
         module = sys.modules.get(getattr(function, "__module__", None) or "")
         file = getattr(module, "__file__", None)
@@ -169,8 +185,13 @@ def _unpicklable(job: JobDefinition, error: Exception) -> SpecError:
         if reason is None:
             continue
         culprit = next((name for name, value in _variables(function) if _pickling_error(value) is not None), None)
-        detail = f" (it refers to {culprit!r})" if culprit else ""
-        what, name = "format" if key.endswith("_format") else "function", function_name(function)
+        detail = ""
+        if culprit:
+            detail = f" (it refers to {culprit!r})"
+        what = "function"
+        if key.endswith("_format"):
+            what = "format"
+        name = function_name(function)
         return SpecError(f"{key}: {what} {name} cannot be sent to workers{detail}: {reason}", function=name)
     return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")
 

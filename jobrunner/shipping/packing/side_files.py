@@ -85,7 +85,10 @@ def _read_errors(key: str, path: str) -> Iterator[None]:
 
 def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
     """Parse PATH or PATH#NAME into (path, name)."""
-    path, _, name = given.rpartition("#") if "#" in given and not os.path.exists(given) else (given, "", "")
+    if "#" in given and not os.path.exists(given):
+        path, _, name = given.rpartition("#")
+    else:
+        path, _, name = (given, "", "")
     if "://" in path:
         raise SpecError(f"{key}: found {path!r}, allowed: local files; open URLs in the function instead")
     files = list(dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None))
@@ -112,14 +115,19 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
 
 def directory_of(job: JobDefinition) -> str | None:
     """Return the directory of the file that defines the job's map function, or None."""
-    function = inspect.unwrap(job.first.map) if callable(job.first.map) else job.first.map
+    if callable(job.first.map):
+        function = inspect.unwrap(job.first.map)
+    else:
+        function = job.first.map
     try:
         file = inspect.getfile(
             function if inspect.isroutine(function) or isinstance(function, type) else type(function)
         )
     except (TypeError, OSError):  # The function is a built-in or was defined interactively.
         return None
-    return os.path.dirname(os.path.abspath(file)) if os.path.isfile(file) else None
+    if not os.path.isfile(file):
+        return None
+    return os.path.dirname(os.path.abspath(file))
 
 
 def read_requirements(job: JobDefinition) -> Requirements:

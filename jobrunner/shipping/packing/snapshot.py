@@ -100,7 +100,8 @@ class JobSnapshot(Fingerprinter):
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
         self.used: set[str] = set()  # Modules reachable from the steps, which may exclude `home`.
-        self.steps, self.home = steps, home
+        self.steps = steps
+        self.home = home
         self._reading: ReachedValue | None = None
         self._holders: dict[int, tuple[Any, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
@@ -144,7 +145,8 @@ class JobSnapshot(Fingerprinter):
                 self._libraries[value.__name__] = None
             return
         if self._reading and (kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))):
-            first, group = self._holders.setdefault(id(value), (value, self._reading))[1].group, self._reading.group
+            first = self._holders.setdefault(id(value), (value, self._reading))[1].group
+            group = self._reading.group
             if first is not group:
                 group.linked = first
         if kind is FunctionType and id(value) not in self._functions and not self.is_named(value):
@@ -177,7 +179,8 @@ class JobSnapshot(Fingerprinter):
 
     def _read_value(self, one: ReachedValue) -> None:
         one.fingerprint = self.fingerprint(one.value)
-        one.rank, one.handle = (self.has_own_instance, self.size), self.handle
+        one.rank = (self.has_own_instance, self.size)
+        one.handle = self.handle
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
         return not _READS_ANY_GLOBAL.isdisjoint(names)
@@ -200,7 +203,8 @@ class JobSnapshot(Fingerprinter):
 
     def _add_function(self, function: FunctionType) -> None:
         self._functions[id(function)] = function
-        code, module = function.__code__, module_of_globals(function)
+        code = function.__code__
+        module = module_of_globals(function)
         if module is not None and not self.is_own(module.__name__):  # A wrapper from a library's decorator.
             return
         codes = nested_code(code)
@@ -287,18 +291,34 @@ class JobSnapshot(Fingerprinter):
         codes = set(self.codes)  # Excludes the wrappers of libraries.
         variables = read_variables(one for one in self._functions.values() if one.__code__ in codes)
         snapshot = restore.SavedJob(
-            modules, self._submodules(), classes, records, pickles, bool(self.generators), read_settings(), variables
+            modules=modules,
+            submodules=self._submodules(),
+            classes=classes,
+            values=records,
+            pickles=pickles,
+            has_generators=bool(self.generators),
+            settings=read_settings(),
+            variables=variables,
         )
         return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
     def _value_record(self, one: ReachedValue, group: int) -> restore.SavedValue:
-        name, is_assigned = self._describe(one), one.places[0][1] in self._assigned
+        name = self._describe(one)
+        is_assigned = one.places[0][1] in self._assigned
         if one.problem and one.handle is not None:
             kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
             logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
         is_of_helper = all(isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in one.places)
         may_differ = is_of_helper and not one.is_too_large
-        return restore.SavedValue(name, one.places, one.fingerprint, one.problem, is_assigned, may_differ, group)
+        return restore.SavedValue(
+            name=name,
+            places=one.places,
+            fingerprint=one.fingerprint,
+            problem=one.problem,
+            is_assigned=is_assigned,
+            may_differ=may_differ,
+            group=group,
+        )
 
     def values(self) -> list[Any]:
         """Return the globals and class attributes that the steps can reach."""
@@ -347,7 +367,8 @@ class JobSnapshot(Fingerprinter):
         total = sum(sizes.values())
         for one in sorted(filter(self._may_be_imported, sizes), key=lambda one: -sizes[one]):
             if total > bytes_max:
-                one.problem, total = too_large, total - sizes[one]
+                one.problem = too_large
+                total = total - sizes[one]
         for one in values:
             one.is_too_large = one.problem == too_large
             if one.problem and not self._may_be_imported(one):
@@ -374,13 +395,21 @@ class JobSnapshot(Fingerprinter):
             _SnapshotPickler(sink, self, {}).dump(value)
             return sink.getvalue()
 
-        kind, skeleton, internals = self.classes[number], None, {}
+        kind = self.classes[number]
+        skeleton = None
+        internals = {}
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             make, arguments = _reduce_class(kind)[:2]
             internals = {name: pickled(value) for name, value in self._internals(kind).items()}
             skeleton = pickled(_Call(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
         name = f"{kind.__module__}.{kind.__qualname__}"
-        return restore.SavedClass(name, self._class_place(number), self._shapes[number], skeleton, internals)
+        return restore.SavedClass(
+            name=name,
+            place=self._class_place(number),
+            shape=self._shapes[number],
+            skeleton=skeleton,
+            internals=internals,
+        )
 
     def _describe(self, one: ReachedValue) -> str:
         owner, name = one.places[0]
@@ -404,7 +433,8 @@ class _SnapshotPickler(CodePickler):
 
     def __init__(self, file: Any, snapshot: JobSnapshot, earlier: Mapping[int, int]) -> None:
         super().__init__(file)
-        self._snapshot, self._earlier = snapshot, earlier
+        self._snapshot = snapshot
+        self._earlier = earlier
 
     def persistent_id(self, value: Any) -> tuple[str, Any] | None:
         kind = type(value)
@@ -414,10 +444,13 @@ class _SnapshotPickler(CodePickler):
             return "class", self._snapshot.class_numbers[id(value)]
         if kind is ModuleType and value.__name__ in self._snapshot.modules and sys.modules[value.__name__] is value:
             return "module", value.__name__
-        return ("value", self._earlier[id(value)]) if id(value) in self._earlier else None
+        if id(value) in self._earlier:
+            return ("value", self._earlier[id(value)])
+        return None
 
     def reducer_override(self, value: Any) -> Any:
-        kind, snapshot = type(value), self._snapshot
+        kind = type(value)
+        snapshot = self._snapshot
         if kind is FunctionType and not snapshot.is_named(value):
             module = module_of_globals(value)
             if module is None or module.__name__ not in snapshot.modules:
@@ -453,7 +486,10 @@ class _LimitedBuffer(io.BytesIO):
         self._compressed = 0
 
     def write(self, data: Any) -> int:
-        view = data.raw() if hasattr(data, "raw") else memoryview(data)
+        if hasattr(data, "raw"):
+            view = data.raw()
+        else:
+            view = memoryview(data)
         for start in range(0, len(view), _CHUNK_BYTES):
             chunk = view[start : start + _CHUNK_BYTES]
             super().write(chunk)
@@ -503,7 +539,10 @@ def _is_importable(name: str) -> bool:
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True
     file = namespace.get("__file__")
-    guards = _guarded_lines("".join(linecache.getlines(file))) if isinstance(file, str) else []
+    if isinstance(file, str):
+        guards = _guarded_lines("".join(linecache.getlines(file)))
+    else:
+        guards = []
     for innermost in sys._current_frames().values():
         frame: FrameType | None = innermost
         while frame is not None:

@@ -195,7 +195,9 @@ def _index_of(file: BinaryIO, path: Path) -> BlockIndex:
 
 def batch_peak(index: BlockIndex, partition: int) -> int:
     """Return the size in bytes of the partition's largest batch, or 0 if unknown."""
-    return index.peaks[partition] if index.peaks else 0
+    if not index.peaks:
+        return 0
+    return index.peaks[partition]
 
 
 def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
@@ -214,7 +216,8 @@ def read_range(path: Path, offset: int, length: int) -> Iterator[bytes]:
 
 def check_partition(path: Path, index: BlockIndex, partition: int) -> None:
     """Verify a partition's checksum without retaining its data. Raises CorruptData."""
-    checksum, left = 0, index.lengths[partition]
+    checksum = 0
+    left = index.lengths[partition]
     chunk = memoryview(bytearray(min(left, CHUNK_BYTES)))  # Reused, so that it stays in the CPU cache.
     with open(path, "rb", buffering=0) as file:
         file.seek(index.offsets[partition])
@@ -246,7 +249,9 @@ def scan_blocks(root: Path) -> list[BlockOffer]:
     for directory, _, names in os.walk(root):
         for name in names:
             path = Path(directory, name)
-            offer = _offer(root, path) if name.endswith(SUFFIX) else None
+            offer = None
+            if name.endswith(SUFFIX):
+                offer = _offer(root, path)
             if offer is None:
                 path.unlink(missing_ok=True)
             else:
@@ -269,9 +274,15 @@ def _offer(root: Path, path: Path) -> BlockOffer | None:
     if block_path(root, index.attempt, index.token) != path:
         return None
     return BlockOffer(
-        index.attempt, index.token, index.digest, sum(index.rows), path.stat().st_size, index.counters,
-        index.input_digest, Weights(heaviest_partitions(index.lengths, index.rows)),
-    )  # fmt: skip
+        attempt=index.attempt,
+        token=index.token,
+        digest=index.digest,
+        rows=sum(index.rows),
+        bytes=path.stat().st_size,
+        counters=index.counters,
+        input_digest=index.input_digest,
+        weights=Weights(heaviest_partitions(index.lengths, index.rows)),
+    )
 
 
 # A reducer fetches map output from another worker's agent with `POST /blocks`.

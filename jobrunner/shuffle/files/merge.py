@@ -77,7 +77,8 @@ class _Head:
 
     def take(self, count: int) -> Any:
         """Return the next `count` rows."""
-        first, self._row = self._row, self._row + count
+        first = self._row
+        self._row = self._row + count
         return self.batch.slice(first, count)
 
     def rest(self) -> Any:
@@ -142,7 +143,8 @@ def merge_all(
             path = scratch / f"merge-{level}-{number}.run"
             merged.append(_write_run(path, group, limits, fold))
         _remove_pass(scratch, level - 1)
-        runs, level = merged, level + 1
+        runs = merged
+        level = level + 1
     batches = merge_batches(runs)
     yield from batches if fold is None else fold_batches(batches, fold)
     _remove_pass(scratch, level - 1)
@@ -153,12 +155,14 @@ def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]
 
     The grouping depends only on the runs, so merges are reproducible.
     """
-    start, size = 0, 0
+    start = 0
+    size = 0
     for end, run in enumerate(runs):
         size += run.peak or limits.batch_bytes
         if end - start >= limits.merge_runs_max or (end - start >= 2 and size > limits.merge_bytes):
             yield runs[start:end]
-            start, size = end, run.peak or limits.batch_bytes
+            start = end
+            size = run.peak or limits.batch_bytes
     yield runs[start:]
 
 
@@ -197,7 +201,8 @@ def sort_group(limits: ShufflePlan, scratch: Path, key: Any, batches: Iterator[A
     if more is None:
         yield sorted_values(key, list(chain.from_iterable(values_list(rows.column("value")) for rows in held)))
         return
-    batches, zones = chain(held, [more], batches), Zones()
+    batches = chain(held, [more], batches)
+    zones = Zones()
     del held, more
 
     def until_zones_are_mixed() -> Iterator[Any]:
@@ -229,7 +234,8 @@ def _sort_externally(batches: Iterator[Any], limits: ShufflePlan, directory: Pat
 
 def _take_bytes(batches: Iterator[Any], bytes_max: int) -> list[Any]:
     """Take batches until their size reaches `bytes_max`."""
-    taken, size = [], 0
+    taken = []
+    size = 0
     for rows in batches:
         taken.append(rows)
         size += rows_bytes(rows)

@@ -100,17 +100,25 @@ def write_partition(file: PartitionFile, batches: Iterable[Any], limits: Shuffle
     stored uncompressed.
     """
     file.begin()
-    writer, schema, codec, count, peak = None, None, None, 0, 0
+    writer = None
+    schema = None
+    codec = None
+    count = 0
+    peak = 0
     for batch in even_batches(batches, limits):
-        wanted = limits.compression if limits.compression in ("lz4", "zstd") and _shrinks(batch, limits) else None
+        wanted = None
+        if limits.compression in ("lz4", "zstd") and _shrinks(batch, limits):
+            wanted = limits.compression
         if writer is None or wanted != codec or batch.schema != schema:
             if writer is not None:
                 writer.close()
-            codec, schema = wanted, batch.schema
+            codec = wanted
+            schema = batch.schema
             options = pa.ipc.IpcWriteOptions(compression=codec, use_threads=False)
             writer = pa.ipc.new_stream(file, schema, options=options)
         writer.write_batch(batch)
-        count, peak = count + len(batch), max(peak, rows_bytes(batch))
+        count = count + len(batch)
+        peak = max(peak, rows_bytes(batch))
     if writer is not None:
         writer.close()
     file.end(count, peak=peak)
@@ -134,7 +142,8 @@ def _shrinks(batch: Any, limits: ShufflePlan) -> bool:
 
 def even_batches(batches: Iterable[Any], limits: ShufflePlan) -> Iterator[Any]:
     """Rebatch rows into batches of batch_rows_max, or fewer if rows are large or their type changes."""
-    rows_max, bytes_max = limits.batch_rows_max, limits.batch_bytes
+    rows_max = limits.batch_rows_max
+    bytes_max = limits.batch_bytes
     held: list[Any] = []
     count = size = 0
     for batch in batches:
@@ -143,12 +152,17 @@ def even_batches(batches: Iterable[Any], limits: ShufflePlan) -> Iterator[Any]:
         half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # If so, topping up is not worth a copy.
         if held and (held[-1].schema != batch.schema or (overfull and half_full)):
             yield from cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
-            held, count, size = [], 0, 0
+            held = []
+            count = 0
+            size = 0
         held.append(batch)
-        count, size = count + len(batch), size + more
+        count = count + len(batch)
+        size = size + more
         if count >= rows_max or size >= bytes_max:
             *whole, rest = cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
             yield from whole
-            held, count, size = [rest], len(rest), rows_bytes(rest)
+            held = [rest]
+            count = len(rest)
+            size = rows_bytes(rest)
     if held:
         yield from cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)

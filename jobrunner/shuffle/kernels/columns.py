@@ -172,9 +172,13 @@ class CapturedValues:
 
     def extend(self, values: Iterable[Any], bytes_max: int = sys.maxsize) -> None:
         """Capture each value before taking the next one. Stop early if `bytes` exceeds `bytes_max`. Raises BadValue."""
-        snapshots, kinds, copiers, immutable = self.snapshots, self._kinds, self._copiers, IMMUTABLE
+        snapshots = self.snapshots
+        kinds = self._kinds
+        copiers = self._copiers
+        immutable = IMMUTABLE
         for value in values:
-            kind, copy = type(value), value
+            kind = type(value)
+            copy = value
             if kind not in immutable:
                 if kind is tuple:
                     items = value
@@ -218,7 +222,9 @@ def concat_values(columns: Sequence[Any]) -> Any:
             column if column.type == PICKLED else _pickle_all(values_list(column), are_immutable=True)
             for column in columns
         ]
-    return columns[0] if len(columns) == 1 else pa.concat_arrays(columns)
+    if len(columns) == 1:
+        return columns[0]
+    return pa.concat_arrays(columns)
 
 
 def mean_column(totals: Any, counts: Any = None) -> Any:
@@ -253,7 +259,9 @@ def concat_rows(batches: Sequence[Any]) -> Any:
 
 def rows_bytes(rows: Any) -> int:
     """Return the size of keys and values, plus 8 bytes per row for offsets. Independent of the buffer layout."""
-    return sum(map(column_bytes, rows.columns)) + 8 * len(rows) if len(rows) else 0
+    if not len(rows):
+        return 0
+    return sum(map(column_bytes, rows.columns)) + 8 * len(rows)
 
 
 def largest_row(rows: Any) -> tuple[int, int]:
@@ -274,12 +282,14 @@ def cut_rows(rows: Any, *, rows_max: int, bytes_max: int) -> Iterator[Any]:
             yield rows.slice(start, rows_max)
         return
     ends = sum(map(_ends, rows.columns)) + np.arange(1, count + 1) * 8
-    start, base = 0, 0
+    start = 0
+    base = 0
     while start < count:
         stop = int(np.searchsorted(ends, base + bytes_max, side="right"))
         stop = min(max(stop, start + 1), start + rows_max, count)
         yield rows.slice(start, stop - start)
-        start, base = stop, int(ends[stop - 1])
+        start = stop
+        base = int(ends[stop - 1])
 
 
 def column_offsets(column: Any) -> Any:
@@ -295,7 +305,8 @@ def cells_of(column: Any) -> Any:
         return None
     _, ends, data = column.buffers()
     offsets = np.frombuffer(ends, np.int32, count + 1, 4 * column.offset)
-    start, size = offsets.item(0), offsets.item(count) - offsets.item(0)
+    start = offsets.item(0)
+    size = offsets.item(count) - offsets.item(0)
     width = size // count
     # The first row rules out most columns without scanning all offsets.
     if width == 0 or offsets.item(1) - start != width or not (offsets[1:] - offsets[:-1] == width).all():
@@ -328,7 +339,9 @@ def _ends(column: Any) -> Any:
     return offsets[1:] - offsets[0]
 
 
-_NONE, _STR, _BYTES = 0x01, 0x06, 0x07
+_NONE = 0x01
+_STR = 0x06
+_BYTES = 0x07
 
 
 def plain_columns(rows: Any) -> tuple[Any, Any] | None:
@@ -338,12 +351,15 @@ def plain_columns(rows: Any) -> tuple[Any, Any] | None:
     """
     if keys_of(rows).originals is not None:
         return None
-    keys, values = _plain(rows.column("key")), rows.column("value")
+    keys = _plain(rows.column("key"))
+    values = rows.column("value")
     if values.type == ENCODED:
         values = _plain(values)
     elif not (pa.types.is_int64(values.type) or pa.types.is_float64(values.type)):
         return None
-    return None if keys is None or values is None else (keys, values)
+    if keys is None or values is None:
+        return None
+    return (keys, values)
 
 
 def plain_cells(rows: Any) -> tuple[Any, Any] | None:
@@ -354,7 +370,9 @@ def plain_cells(rows: Any) -> tuple[Any, Any] | None:
     if rows.column("value").type != ENCODED or keys_of(rows).originals is not None:
         return None
     keys, values = (_cells(rows.column(i)) for i in range(2))
-    return None if keys is None or values is None else (keys, values)
+    if keys is None or values is None:
+        return None
+    return (keys, values)
 
 
 def _cells(column: Any) -> Any:
@@ -362,7 +380,9 @@ def _cells(column: Any) -> Any:
     if cells is None:
         return None
     tag = _BYTES if cells.shape[1] > 1 else _NONE
-    return cells[:, 1:] if (cells[:, 0] == tag).all() else None
+    if not (cells[:, 0] == tag).all():
+        return None
+    return cells[:, 1:]
 
 
 def _plain(column: Any) -> Any:

@@ -69,7 +69,8 @@ def with_first_originals(folded: Any, keys: KeyColumns) -> Any:
 
 def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
     """Fold non-empty rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
-    firsts, values = group_starts(rows.column("key")), rows.column("value")
+    firsts = group_starts(rows.column("key"))
+    values = rows.column("value")
     if len(firsts) == len(rows):
         return rows
     if isinstance(reducer, First):
@@ -85,7 +86,8 @@ def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
 
 def _fold_means(rows: Any) -> Any:
     """Fold columnar partial results of Mean(). Keys may be in any order."""
-    totals, counts = rows.column("value").field(0), rows.column("value").field(1)
+    totals = rows.column("value").field(0)
+    counts = rows.column("value").field(1)
     table = pa.table({"key": rows.column("key"), "total": totals, "count": counts})
     grouped = aggregate(table, [("total", "sum"), ("count", "sum")])
     means = mean_column(as_array(grouped.column("total_sum")), as_array(grouped.column("count_sum")))
@@ -102,12 +104,15 @@ def gather_rows(rows: Any, reducer: TopK) -> Any:
 
 def _fold_in_python(rows: Any, firsts: Any, reducer: BuiltinReducer, fold: Callable[[list[Any]], Any]) -> Any:
     """Apply `fold` to the values of each key of sorted rows. `firsts` holds the first row of each key."""
-    keys, column = keys_of(rows).take(number_column(firsts)), rows.column("value")
+    keys = keys_of(rows).take(number_column(firsts))
+    column = rows.column("value")
     folded: list[Any] = []
-    base, values = 0, list[Any]()
+    base = 0
+    values = list[Any]()
     for start, end in pairwise([*firsts.tolist(), len(rows)]):
         if end > base + len(values):  # Python objects are much larger than rows, so decode only a few at a time.
-            base, values = start, values_list(column.slice(start, max(end - start, _DECODED_ROWS)))
+            base = start
+            values = values_list(column.slice(start, max(end - start, _DECODED_ROWS)))
         group = values[start - base : end - base]
         try:
             folded.append(fold(group))
@@ -168,7 +173,9 @@ def constant(values: Any) -> int | None:
     if not pa.types.is_int64(values.type):
         return None
     numbers = numbers_of(values)
-    return int(numbers[0]) if numbers.min() == numbers.max() else None
+    if numbers.min() == numbers.max():
+        return int(numbers[0])
+    return None
 
 
 def _sums_fit(values: Any) -> bool:

@@ -36,7 +36,9 @@ class ReadTwice(TaskError):
 
 
 def _describe(key: Any) -> str:
-    return "records" if key is NO_KEY else f"values of key {key!r:.200}"
+    if key is NO_KEY:
+        return "records"
+    return f"values of key {key!r:.200}"
 
 
 def _too_late(key: Any) -> ReadTwice:
@@ -137,7 +139,8 @@ class Groups:
         return chain.from_iterable(self._results(function, iter([zip(keys, lists, map(len, lists), strict=True)])))
 
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[Any]]:
-        call, is_checked = function.call, function.always_iterable
+        call = function.call
+        is_checked = function.always_iterable
         left = self._step  # Values until the next step.
         for groups in all_groups:
             for key, source, size in groups:
@@ -163,7 +166,8 @@ class Groups:
         while rows is not None:
             starts = group_starts(rows.column(0))
             keys = (keys_of(rows) if len(starts) == len(rows) else keys_of(rows).take(number_column(starts))).to_list()
-            last_key, last_start = keys.pop(), int(starts[-1])
+            last_key = keys.pop()
+            last_start = int(starts[-1])
             if keys:
                 yield zip(
                     keys,
@@ -172,7 +176,10 @@ class Groups:
                     strict=True,
                 )
             streamed = self._rows_of_group(rows.slice(last_start), batches)
-            lists = sorter(last_key, streamed) if sorter else (values_list(some[1]) for some in streamed)
+            if sorter:
+                lists = sorter(last_key, streamed)
+            else:
+                lists = (values_list(some[1]) for some in streamed)
             yield [(last_key, lists, _STREAMED)]
             deque(streamed, 0)
             rows = self._rest
@@ -210,7 +217,9 @@ def _value_lists(keys: list[Any], rows: Any, starts: Any, *, sorts: bool) -> Ite
     bounds = starts.tolist()
     values = values_list(rows.column(1).slice(0, bounds[-1]))
     lists = map(values.__getitem__, map(slice, bounds, bounds[1:]))
-    return map(sorted_values, keys, lists, repeat(has_native_order(values))) if sorts else lists
+    if sorts:
+        return map(sorted_values, keys, lists, repeat(has_native_order(values)))
+    return lists
 
 
 def sorted_values(key: Any, values: list[Any], is_native: bool = False) -> list[Any]:

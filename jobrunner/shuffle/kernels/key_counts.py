@@ -42,14 +42,20 @@ def group_keys(keys: Any) -> Any:
 def common_first_byte(column: Any) -> bytes:
     """Return the first byte shared by all strings of a non-empty pa.BinaryArray, or b"" if there is none."""
     raw, offsets = text_bytes(column)
-    return bytes(raw[:1]) if np.diff(offsets).all() and (raw[offsets[:-1]] == raw[0]).all() else b""
+    if np.diff(offsets).all() and (raw[offsets[:-1]] == raw[0]).all():
+        return bytes(raw[:1])
+    return b""
 
 
 def text_bytes(column: Any) -> tuple[Any, Any]:
     """Return the data of a non-empty pa.BinaryArray, and the offsets of its strings in that data."""
     offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
-    start, end = int(offsets[0]), int(offsets[-1])
-    raw = np.frombuffer(column.buffers()[2], np.uint8)[start:end] if end > start else np.zeros(0, np.uint8)
+    start = int(offsets[0])
+    end = int(offsets[-1])
+    if end > start:
+        raw = np.frombuffer(column.buffers()[2], np.uint8)[start:end]
+    else:
+        raw = np.zeros(0, np.uint8)
     return raw, offsets - start if start else offsets
 
 
@@ -92,7 +98,8 @@ def load_doubles(loads: Any, starts: Any, lengths: Any) -> tuple[Any, Any]:
     unused = 8 * (DOUBLE - lengths)
     long = np.flatnonzero(unused < 0)
     if len(long):
-        starts, unused = np.delete(starts, long), np.delete(unused, long)
+        starts = np.delete(starts, long)
+        unused = np.delete(unused, long)
     words = loads[starts], loads[starts + SHORT] << unused.view(np.uint64)
     columns = dict(zip(("first", "last"), map(_scramble, words), strict=True), count=np.ones(len(starts), np.int64))
     return pa.table({name: number_column(column) for name, column in columns.items()}), long
@@ -129,7 +136,8 @@ def count_runs(words: Any) -> tuple[Any, Any]:
     """Return the sorted distinct non-zero words and their counts. Sorts `words` in place."""
     words.sort()
     starts = np.flatnonzero(words[1:] != words[:-1]) + 1
-    starts = np.concatenate(([0], starts)) if words[0] else starts
+    if words[0]:
+        starts = np.concatenate(([0], starts))
     return words[starts], np.diff(starts, append=len(words))
 
 
@@ -184,7 +192,9 @@ def remove_first_byte(column: Any) -> Any:
 
 def as_array(column: Any) -> Any:
     """Return a table column as a single array."""
-    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+    if column.num_chunks == 1:
+        return column.chunk(0)
+    return column.combine_chunks()
 
 
 _LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach this size.
@@ -195,8 +205,11 @@ def count_rows(keys: Any) -> Any:
     """Return unordered (key, count) rows for an encoded key column."""
     if len(keys) <= _FEW_ROWS:
         return make_rows(*pc.value_counts(keys).flatten())
-    counter, head = TextCounter(len(keys)), common_first_byte(keys)
-    return counter.take(head) if counter.add_short(keys, len(head)) else group_keys(keys)
+    counter = TextCounter(len(keys))
+    head = common_first_byte(keys)
+    if counter.add_short(keys, len(head)):
+        return counter.take(head)
+    return group_keys(keys)
 
 
 class TextCounter:
@@ -289,10 +302,17 @@ class TextCounter:
         rows += [make_rows(add_prefix(each.column("key"), head), each.column("value")) for each in self._long]
         if self._empty:
             rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty], np.int64))))
-        are_disjoint, self._are_disjoint = self._are_disjoint, True
-        self._short, self._doubles, self._long, self._rows, self._empty = [], [], [], 0, 0
+        are_disjoint = self._are_disjoint
+        self._are_disjoint = True
+        self._short = []
+        self._doubles = []
+        self._long = []
+        self._rows = 0
+        self._empty = 0
         joined = concat_rows(rows or [make_rows(pa.nulls(0, pa.binary()), pa.nulls(0, pa.int64()))])
-        return joined if are_disjoint else _summed([joined])
+        if are_disjoint:
+            return joined
+        return _summed([joined])
 
     def _sort(self) -> None:
         """Count the pending short strings."""
@@ -306,14 +326,16 @@ class TextCounter:
         if self._pairs:
             self._doubles.append(sum_doubles(self._pairs))
             self._rows += len(self._doubles[-1])
-            self._pairs, self._pairs_bytes = [], 0
+            self._pairs = []
+            self._pairs_bytes = 0
 
     def _group(self) -> None:
         """Count the pending long strings."""
         if self._slices:
             self._long.append(group_keys(pa.chunked_array(self._slices)))
             self._rows += len(self._long[-1])
-            self._slices, self._slices_bytes = [], 0
+            self._slices = []
+            self._slices_bytes = 0
 
     def _fold(self) -> None:
         if len(self._short) > 1:

@@ -30,7 +30,9 @@ HASH_VERSION = 1
 
 Words = np.ndarray[Any, np.dtype[np.uint64]]
 
-_M1, _M2, _G = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB), np.uint64(0x9E3779B97F4A7C15)
+_M1 = np.uint64(0xBF58476D1CE4E5B9)
+_M2 = np.uint64(0x94D049BB133111EB)
+_G = np.uint64(0x9E3779B97F4A7C15)
 _MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
 _NAN = np.uint64(0x7FF8000000000000)
 _LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of one would cost a vectorized pass.
@@ -73,7 +75,8 @@ def row_words(column: Any) -> tuple[Any, Any, Any, Words]:
     starts at byte i.
     """
     offsets = column_offsets(column)
-    lengths, start = offsets[1:] - offsets[:-1], int(offsets[0])
+    lengths = offsets[1:] - offsets[:-1]
+    start = int(offsets[0])
     size = int(offsets[-1]) - start
     padded = np.zeros(size + 8, np.uint8)  # The padding allows an 8-byte read in the last row.
     if size:
@@ -106,8 +109,12 @@ class PartitionFunction:
         """Return the reducer of each key. Raises BadResult."""
         if self._function.per_task:  # One of jobrunner's own, which takes a column of bytes.
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
-        call = self._function.call if keys.originals is None else self._call_normalized
-        numbers, reducers = [], self._reducers
+        if keys.originals is None:
+            call = self._function.call
+        else:
+            call = self._call_normalized
+        numbers = []
+        reducers = self._reducers
         for key in keys.to_list():
             number = call(key, reducers)
             numbers.append(number if type(number) is int and 0 <= number < reducers else self._number(number, key))
@@ -183,9 +190,11 @@ def _row_sums(column: Any) -> Words:
 
 def _sums_of_one_width(column: Any, start: int, width: int) -> Words:
     """Compute `_row_sums` for fixed-width rows, one column of words at a time and without copying rows."""
-    count, data = len(column), column.buffers()[2]
+    count = len(column)
+    data = column.buffers()[2]
     sums: Words = np.full(count, np.uint64((width + 1) * int(_G) & (1 << 64) - 1))
-    words, spare = np.empty(count, np.uint64), np.empty(count, np.uint64)
+    words = np.empty(count, np.uint64)
+    spare = np.empty(count, np.uint64)
     for offset in range(0, width, 8):
         words[:] = np.ndarray((count,), "<u8", data, start + min(offset, width - 8), (width,))
         sums += _weigh(words, offset, spare)
@@ -221,7 +230,8 @@ def _hash_values(values: Any) -> Words:
 # Each full buffer contributes up to a few thousand rows. They are spread evenly but with jitter, because the data may
 # be periodic. Sampling is deterministic, so a rerun map finds the same keys.
 
-_WHOLE_ROWS, _SAMPLE_MAX = 512, 4096
+_WHOLE_ROWS = 512
+_SAMPLE_MAX = 4096
 _KEPT_MAX = 1024
 _HELD_ROWS, _HELD_BYTES = 32_768, 1 << 20  # Pending samples are aggregated once they reach either limit.
 _SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
@@ -243,7 +253,10 @@ class HeavyHitters:
         rows = len(keys)
         if not rows:
             return
-        size = rows if rows <= _WHOLE_ROWS else min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
+        if rows <= _WHOLE_ROWS:
+            size = rows
+        else:
+            size = min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
         some = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
         sample = encode(some)
         self._rows += rows
@@ -279,7 +292,10 @@ class HeavyHitters:
         heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
         firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
         keys = held.take(number_column(firsts[heaviest]))
-        self._keys, self._weights, self._held_rows, self._held_bytes = [], [], 0, 0
+        self._keys = []
+        self._weights = []
+        self._held_rows = 0
+        self._held_bytes = 0
         self._hold(keys, weights[heaviest])
         self._held_rows = self._held_bytes = 0  # These are already counted.
 
@@ -295,4 +311,6 @@ def _shown(key: Any) -> str:
         text = repr(key)
     except ValueError:  # Python refuses to print an int with thousands of digits.
         text = f"<{type(key).__name__} #{zlib.crc32(encode_key(key)):08x}>"
-    return text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}... #{zlib.crc32(text.encode()):08x}"
+    if len(text) <= _SHOWN_CHARS:
+        return text
+    return f"{text[:_SHOWN_CHARS]}... #{zlib.crc32(text.encode()):08x}"

@@ -116,7 +116,10 @@ class _PackedLayout:
 
     def __init__(self, words: Words, groups: Words | None) -> None:
         self.row_bits = len(words).bit_length()
-        group_bits = 0 if groups is None else int(groups[-1]).bit_length()
+        if groups is None:
+            group_bits = 0
+        else:
+            group_bits = int(groups[-1]).bit_length()
         self.smallest = int(words.min())
         self.word_bits = (int(words.max()) - self.smallest).bit_length()
         self.dropped_bits = 0
@@ -175,7 +178,8 @@ def has_repeated_keys(column: Any) -> bool:
 def sort_groups(column: Any) -> tuple[Indices, Indices]:
     """Return `sort_order` and the number of rows of each distinct key, in that order. Fast if many keys repeat."""
     encoded = column.dictionary_encode()
-    indices, distinct = numbers_of(encoded.indices), sort_order(encoded.dictionary)
+    indices = numbers_of(encoded.indices)
+    distinct = sort_order(encoded.dictionary)
     sizes = np.bincount(indices, minlength=len(distinct))[distinct]
     ranks = np.empty(len(distinct), np.uint64 if len(distinct) > 1 << 16 else np.uint16)
     ranks[distinct] = np.arange(len(distinct))
@@ -229,7 +233,9 @@ def first_word(key: bytes) -> np.uint64:
 
 def _key_words(column: Any) -> "_KeyWords | _FixedKeyWords":
     cells = cells_of(column)
-    return _KeyWords(column) if cells is None else _FixedKeyWords(cells)
+    if cells is None:
+        return _KeyWords(column)
+    return _FixedKeyWords(cells)
 
 
 class _KeyWords:
@@ -245,9 +251,11 @@ class _KeyWords:
             self._raw[start : start + size].tobytes()
             for start, size in zip(self._starts[some], self._lengths[some], strict=True)
         ]
-        least, most = min(heads), max(heads)
+        least = min(heads)
+        most = max(heads)
         longest = next((i for i in range(len(least)) if least[i] != most[i]), len(least))
-        longest, offset = min(longest, int(self._lengths.min())), 0
+        longest = min(longest, int(self._lengths.min()))
+        offset = 0
         while offset < longest:
             words = self.words(None, offset)
             same = (64 - int(words.min() ^ words.max()).bit_length()) // 8
@@ -261,7 +269,10 @@ class _KeyWords:
 
         Bytes past the end of a row are zero.
         """
-        starts = self._starts if rows is None else self._starts[rows]
+        if rows is None:
+            starts = self._starts
+        else:
+            starts = self._starts[rows]
         left = np.clip((self._lengths if rows is None else self._lengths[rows]) - offset, 0, 8)
         words: Words = self._words[np.minimum(starts + offset, len(self._words) - 1)].byteswap()
         words &= _MASK[left]
@@ -282,13 +293,18 @@ class _FixedKeyWords:
     def common_prefix_bytes(self) -> int:
         first = self._cells[0]
         differs = (self._cells[:: -(-len(self._cells) // _HEAD_ROWS)] != first).any(axis=0)
-        longest = int(differs.argmax()) if differs.any() else self._width
+        if differs.any():
+            longest = int(differs.argmax())
+        else:
+            longest = self._width
         return next((i for i in range(longest) if (self._cells[:, i] != first[i]).any()), longest)
 
     def words(self, rows: Indices | None, offset: int) -> Words:
-        cells, width = self._cells, self._width
+        cells = self._cells
+        width = self._width
         if width < 8:
-            cells, width = np.zeros((len(cells), 8), np.uint8), 8
+            cells = np.zeros((len(cells), 8), np.uint8)
+            width = 8
             cells[:, : self._width] = self._cells
         start = min(offset, width - 8)
         words: Words = np.ndarray((len(cells),), ">u8", cells, start, (width,))

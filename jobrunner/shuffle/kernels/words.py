@@ -68,7 +68,9 @@ def _words(text: bytes, is_space: Any) -> "pa.StringArray":
     import numpy as np
     import pyarrow as pa
 
-    codes, ends, gone = np.frombuffer(text, np.uint8), [], 0
+    codes = np.frombuffer(text, np.uint8)
+    ends = []
+    gone = 0
     for start in range(0, len(codes), _CHUNK_BYTES):
         cuts = np.flatnonzero(is_space(codes[start : start + _CHUNK_BYTES], _BLANK))
         cuts += np.arange(start - gone, start - gone - len(cuts), -1)
@@ -120,21 +122,27 @@ class WordCounter:
         if text.zeros:
             self._counter.add(_words(text.bytes, np.equal).view(pa.binary()))
         else:
-            starts, ends = [], []
+            starts = []
+            ends = []
             for before, after in text.bounds():
                 first = before + 1
                 long = load_short(text.eight_bytes, first, after - first, self._counter.reserve(len(first)))
                 starts.append(first[long])
                 ends.append(after[long])
-            first, after = np.concatenate(starts), np.concatenate(ends)
+            first = np.concatenate(starts)
+            after = np.concatenate(ends)
             doubles, long = load_doubles(text.eight_bytes, first, after - first)
             self._counter.add_doubles(doubles)
             self._counter.add_long(text.slices(first[long], after[long]))
-        return self._take_counts() if self._counter.full() else None
+        if not self._counter.full():
+            return None
+        return self._take_counts()
 
     def close(self) -> "pa.Table | None":
         """Return the remaining counts."""
-        return self._take_counts() if self._counter is not None else None
+        if self._counter is None:
+            return None
+        return self._take_counts()
 
     def _take_counts(self) -> "pa.Table":
         import pyarrow as pa
@@ -166,7 +174,8 @@ class _Text:
         import numpy as np
 
         ends = np.less_equal if self._only_spaces else np.equal
-        last, stop = 0, len(self.eight_bytes)
+        last = 0
+        stop = len(self.eight_bytes)
         for start in range(1, stop, _CHUNK_BYTES):
             spaces = ends(self.codes[start : min(start + _CHUNK_BYTES, stop)], _BLANK).nonzero()[0]
             if len(spaces):

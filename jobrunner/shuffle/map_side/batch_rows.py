@@ -21,7 +21,8 @@ from jobrunner.shuffle.kernels.fold import fold_rows, gather_rows, vectorises, w
 from jobrunner.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
 from jobrunner.shuffle.map_side.buffer import partial_column, partial_numbers
 
-_STR, _BYTES = b"\x06", b"\x07"
+_STR = b"\x06"
+_BYTES = b"\x07"
 
 
 class BareRows(msgspec.Struct, frozen=True):
@@ -43,7 +44,8 @@ def bare_rows(keys: Any, values: Any) -> BareRows | None:
     (key_tag, raw_keys), (value_tag, raw_values) = _raw_text(keys), _raw_text(values)
     if not key_tag or not value_tag:
         return None
-    key_cells, value_cells = cells_of(raw_keys), cells_of(raw_values)
+    key_cells = cells_of(raw_keys)
+    value_cells = cells_of(raw_values)
     if key_cells is None or value_cells is None:
         return None
     # User code may own writable memory and reuse it.
@@ -75,9 +77,14 @@ def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tup
         wanted = "a pa.RecordBatch or pa.Table with columns key and value"
         raise BadPair(f"expected {wanted}, got {table!r:.200} of type {type(table).__name__}")
     names = list(table.schema.names)
-    wanted_names = [["key"], ["key", "value"], ["value", "key"]] if keys_only else [["key", "value"], ["value", "key"]]
+    if keys_only:
+        wanted_names = [["key"], ["key", "value"], ["value", "key"]]
+    else:
+        wanted_names = [["key", "value"], ["value", "key"]]
     if names not in wanted_names:
-        allowed = "key and optionally value" if keys_only else "key and value"
+        allowed = "key and value"
+        if keys_only:
+            allowed = "key and optionally value"
         raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
     for chunk in table.to_batches() if isinstance(table, pa.Table) else [table]:
         if not len(chunk):
@@ -211,7 +218,8 @@ def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
     cells = np.empty((sum(map(len, parts)), parts[0].shape[1] + 1), np.uint8)
     end = 0
     for part in parts:
-        start, end = end, end + len(part)
+        start = end
+        end = end + len(part)
         copy_cells(part, cells[start:end, 1:])
         cells[start:end, 0] = tag[0]  # These rows are still in the CPU cache.
     return fixed_width(cells)
@@ -219,7 +227,8 @@ def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
 
 def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
     """Return the column that `partial_column` would build from these values. Raises BadValue."""
-    kind, adds = values.type, isinstance(reducer, Sum | Mean)
+    kind = values.type
+    adds = isinstance(reducer, Sum | Mean)
     if values.null_count == 0:
         is_small = (pa.types.is_integer(kind) and kind != pa.uint64()) or (pa.types.is_boolean(kind) and adds)
         if is_small or pa.types.is_float64(kind):
@@ -233,7 +242,9 @@ def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
 def distinct_values(keys: Any, values: Any) -> Any:
     """Encode a table's values like keys, for Distinct(). Raises BadValue."""
     encoded = _encode_natively(values)
-    return encode_values(_values(keys), _values(values), why="Distinct()") if encoded is None else encoded
+    if encoded is None:
+        return encode_values(_values(keys), _values(values), why="Distinct()")
+    return encoded
 
 
 def _values(column: Any) -> list[Any]:

@@ -93,7 +93,8 @@ def _frames(root: Path, query: BlocksRequest, index_of: Callable[[Path], BlockIn
         except (CorruptData, OSError):
             yield _Frame(HEADER.pack(partition, Status.CORRUPT, 0, 0, 0, 0), path)
             continue
-        length, checksum = index.lengths[query.reducer], index.checksums[query.reducer]
+        length = index.lengths[query.reducer]
+        checksum = index.checksums[query.reducer]
         header = HEADER.pack(partition, Status.OK, length, checksum, index.digest, batch_peak(index, query.reducer))
         yield _Frame(header, path, index.offsets[query.reducer], length)
 
@@ -125,11 +126,13 @@ def _chunks(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[byte
             size += len(data)
             if size >= CHUNK_BYTES:
                 yield b"".join(held)
-                held, size = [], 0
+                held = []
+                size = 0
         if large:
             if held:
                 yield b"".join(held)
-                held, size = [], 0
+                held = []
+                size = 0
             yield frame
     if held:
         yield b"".join(held)
@@ -137,7 +140,8 @@ def _chunks(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[byte
 
 async def _send_range(transport: asyncio.Transport, frame: _Frame) -> None:
     """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
-    offset, end = frame.offset, frame.offset + frame.length
+    offset = frame.offset
+    end = frame.offset + frame.length
     file = await _in_thread(open, frame.path, "rb", 0)
     socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
     try:
@@ -156,7 +160,8 @@ async def _send_range(transport: asyncio.Transport, frame: _Frame) -> None:
 
 
 async def _writable(socket: int) -> None:
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     loop.add_writer(socket, ready.set)
     try:
         await ready.wait()

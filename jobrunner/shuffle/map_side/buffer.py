@@ -80,10 +80,14 @@ _NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}
 
 def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
     """Split `items` into lists of up to CHUNK items, using shorter lists while items are large."""
-    source, count = iter(items), CHUNK
+    source = iter(items)
+    count = CHUNK
     while chunk := take_some(source, count):
         yield chunk
-        count = 1 if is_large(chunk[-1]) else min(CHUNK, count * 8)
+        if is_large(chunk[-1]):
+            count = 1
+        else:
+            count = min(CHUNK, count * 8)
 
 
 def take_some(source: Iterator[Any], count: int) -> list[Any]:
@@ -93,7 +97,8 @@ def take_some(source: Iterator[Any], count: int) -> list[Any]:
     """
     some = list(islice(source, 1))
     if some and type(some[0]) is list:
-        some, source = [some[0].copy()], map(copy_container, source)
+        some = [some[0].copy()]
+        source = map(copy_container, source)
     some.extend(islice(source, min(SIZE_CHECK_PAIRS, count) - 1))
     full = SIZE_CHECK_PAIRS
     while len(some) == full < count and not is_large(some[-1]):
@@ -108,7 +113,8 @@ def counted_keys(items: list[Any]) -> list[Any]:
     Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair, and
     RefilledList.
     """
-    kinds, one = set(map(type, items)), 1
+    kinds = set(map(type, items))
+    one = 1
     if not any(issubclass(kind, tuple | list) for kind in kinds):
         return items
     if kinds == {tuple}:
@@ -169,7 +175,9 @@ def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
         numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
-    return mean_column(number_column(numbers)) if isinstance(reducer, Mean) else number_column(numbers)
+    if isinstance(reducer, Mean):
+        return mean_column(number_column(numbers))
+    return number_column(numbers)
 
 
 def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[Any] | None:
@@ -207,12 +215,20 @@ class _Chunk:
         self.are_counts = type(key) is str and type(value) is int and -_INT64_END <= value < _INT64_END
         self._first = value
         self._scalars: list[Any] = []
-        self._captured = None if type(value) in IMMUTABLE or isinstance(value, np.number) else CapturedValues()
-        self._reducer, self._bytes_max, self._estimate = reducer, bytes_max, 0
+        if type(value) in IMMUTABLE or isinstance(value, np.number):
+            self._captured = None
+        else:
+            self._captured = CapturedValues()
+        self._reducer = reducer
+        self._bytes_max = bytes_max
+        self._estimate = 0
 
     def read(self, pairs: Iterator[Any]) -> None:
         """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
-        rest = self._read_counts(pairs) if self.are_counts else pairs
+        if self.are_counts:
+            rest = self._read_counts(pairs)
+        else:
+            rest = pairs
         if rest is not None and self._captured is None:
             rest = self._read_scalars(rest)
         if rest is not None:
@@ -226,11 +242,17 @@ class _Chunk:
         return rest
 
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
-        keys, values, kind = self.keys, self._scalars, type(self._first)
-        type_, tuple_ = type, tuple
+        keys = self.keys
+        values = self._scalars
+        kind = type(self._first)
+        type_ = type
+        tuple_ = tuple
         for pair in pairs:
             try:
-                key, value = pair if type_(pair) is tuple_ else _checked_pair(pair)
+                if type_(pair) is tuple_:
+                    key, value = pair
+                else:
+                    key, value = _checked_pair(pair)
             except ValueError:
                 break
             if type_(value) is not kind:
@@ -247,9 +269,15 @@ class _Chunk:
 
     def _read_objects(self, pairs: Iterator[Any]) -> Iterator[Any]:
         """Append the key of each pair, and yield its value."""
-        keys, start = self.keys, self._reducer.start if isinstance(self._reducer, Sum | Mean) else None
+        keys = self.keys
+        start = None
+        if isinstance(self._reducer, Sum | Mean):
+            start = self._reducer.start
         for pair in pairs:
-            key, value = pair if type(pair) is tuple and len(pair) == 2 else _checked_pair(pair)
+            if type(pair) is tuple and len(pair) == 2:
+                key, value = pair
+            else:
+                key, value = _checked_pair(pair)
             keys.append(key)
             yield value if start is None else start(key, value)
 
@@ -257,7 +285,9 @@ class _Chunk:
     def step(self) -> int:
         """The number of pairs to read before the next size check."""
         has_small_values = self._captured is None and type(self._first) in _SMALL
-        return _LONG_STEP if has_small_values else SIZE_CHECK_PAIRS
+        if has_small_values:
+            return _LONG_STEP
+        return SIZE_CHECK_PAIRS
 
     @property
     def is_large(self) -> bool:
@@ -273,7 +303,9 @@ class _Chunk:
     def _last(self) -> Any:
         if self._captured is not None:
             return self.keys[-1], self._captured.snapshots[-1]
-        return self.keys[-1] if self.are_counts else (self.keys[-1], self._scalars[-1])
+        if self.are_counts:
+            return self.keys[-1]
+        return (self.keys[-1], self._scalars[-1])
 
     def values(self) -> Any:
         """Return the value column. Raises BadValue."""
@@ -293,7 +325,8 @@ class PairBuffer:
         With `merges_keys`, a key may be replaced by an earlier key that is equal to it.
         """
         self.rows = 0
-        self._bytes_max, self._reducer = bytes_max, reducer
+        self._bytes_max = bytes_max
+        self._reducer = reducer
         self._keys = KeyBuffer(bytes_max if merges_keys else 0)
         self._values: list[Any] = []
         self._value_bytes = 0
@@ -317,7 +350,10 @@ class PairBuffer:
         self.rows += rows
         # A chunk is limited to a quarter of the buffer. The first one is a single pair, to estimate the size.
         fitting = self._bytes_max // 4 * rows // (self.bytes - bytes_before + 1)
-        self._chunk_rows = 1 if is_cut_short else max(1, min(CHUNK, fitting, self._chunk_rows * 8))
+        if is_cut_short:
+            self._chunk_rows = 1
+        else:
+            self._chunk_rows = max(1, min(CHUNK, fitting, self._chunk_rows * 8))
         return rows
 
     def _read_chunk(self, source: Iterator[Any]) -> tuple[int, bool]:
@@ -342,7 +378,10 @@ class PairBuffer:
 
     def take(self) -> tuple[KeyColumns, Any]:
         """Return the keys and the value column, and clear the buffer."""
-        values, self._values, self._value_bytes, self.rows = self._values, [], 0, 0
+        values = self._values
+        self._values = []
+        self._value_bytes = 0
+        self.rows = 0
         return self._keys.take(), concat_values(values) if values else None
 
 
@@ -384,7 +423,8 @@ class GroupBuffer:
         self._ones: KeyBuffer | None = KeyBuffer(0)  # Keys that are not counted yet. None after any other pair.
         self._uncounted = 0
         self._counts: list[Any] = []  # At most one batch of (key, count) rows.
-        self._bytes, self._bytes_max = 0, bytes_max
+        self._bytes = 0
+        self._bytes_max = bytes_max
         self._groups: dict[Any, list[Any]] = defaultdict(list)
         self._nan_groups: dict[bytes, list[Any]] = {}  # The groups whose key may hold a NaN, by encoded key.
         self._originals: list[tuple[list[Any], Any]] = []  # Groups that are under a normal form, and their keys.
@@ -415,7 +455,8 @@ class GroupBuffer:
         if self._pickles:
             for (values, index), value in zip(self._places, load_rows(b"".join(self._pickles)), strict=True):
                 values[index] = value
-            self._pickles, self._places = [], []
+            self._pickles = []
+            self._places = []
 
     def _read_step(self, pairs: Iterator[Any]) -> int:
         keys: list[str] = []
@@ -429,7 +470,8 @@ class GroupBuffer:
             if rest is None:
                 return len(keys)
             self._group_ones()
-            pairs, self._ones = rest, None
+            pairs = rest
+            self._ones = None
         known = len(self._groups)
         targets = self._read(pairs)
         new = _keys_after(self._groups, known)
@@ -462,7 +504,8 @@ class GroupBuffer:
             return
         counts = fold_rows(concat_rows([*self._counts, count_rows(self._ones.take().encoded)]), Count())
         self._bytes += _counts_bytes(counts) - sum(map(_counts_bytes, self._counts))
-        self._counts, self._uncounted = [counts], 0
+        self._counts = [counts]
+        self._uncounted = 0
 
     def _group_ones(self) -> None:
         self._count_ones()
@@ -473,10 +516,15 @@ class GroupBuffer:
 
     def _read(self, pairs: Iterator[Any]) -> list[list[Any]]:
         """Add pairs until the buffer is full. Return for each of them the list that received its value."""
-        groups, targets, objects = self._groups, [], 0
+        groups = self._groups
+        targets = []
+        objects = 0
         for pair in pairs:
             try:
-                key, value = pair if type(pair) is tuple else _checked_pair(pair)
+                if type(pair) is tuple:
+                    key, value = pair
+                else:
+                    key, value = _checked_pair(pair)
                 values = groups[key]
             except (TypeError, ValueError):  # Not a pair, or a key that cannot be hashed or compared.
                 values = self._group_by_normal_form(_checked_pair(pair)[0])
@@ -513,7 +561,8 @@ class GroupBuffer:
             values.append(value)
             return _OBJECT_BYTES + len(value)
         snapshot, restore = self._layouts.get(kind, NO_LAYOUT)
-        copy, size = snapshot(value), _FLAT_BYTES.get(kind, _TABLE_BYTES)
+        copy = snapshot(value)
+        size = _FLAT_BYTES.get(kind, _TABLE_BYTES)
         for item in (*copy, *copy.values()) if kind is dict else copy:
             if type(item) is str or type(item) is bytes:
                 size += _OBJECT_BYTES + len(item)
@@ -530,11 +579,16 @@ class GroupBuffer:
     def take(self) -> tuple[list[Any], list[list[Any]]]:
         """Return the keys and the values of each, and clear the buffer."""
         self._group_ones()
-        groups, self._groups, self._bytes, self.rows = self._groups, defaultdict(list), 0, 0
-        keys, lists = list(groups), list(groups.values())
+        groups = self._groups
+        self._groups = defaultdict(list)
+        self._bytes = 0
+        self.rows = 0
+        keys = list(groups)
+        lists = list(groups.values())
         if originals := {id(values): key for values, key in self._originals}:
             keys = list(map(originals.get, map(id, lists), keys))
-        self._nan_groups, self._originals = {}, []
+        self._nan_groups = {}
+        self._originals = []
         return keys, lists
 
 
@@ -553,7 +607,8 @@ def _measure_keys(keys: list[Any]) -> tuple[int, bool]:
 
     Raises UnsupportedKey.
     """
-    size, may_hold_nan = _GROUP_BYTES * len(keys), False
+    size = _GROUP_BYTES * len(keys)
+    may_hold_nan = False
     for items, kinds in levels(keys):
         if not kinds <= KEY_TYPES:  # Other types need validation.
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
@@ -615,13 +670,18 @@ class KeyBuffer:
     def _close_strings(self) -> None:
         if self._joined:
             self._parts.append(KeyColumns(joined_keys(b"".join(self._joined), self._joined_keys)))
-            self._joined, self._joined_keys = [], 0
+            self._joined = []
+            self._joined_keys = 0
 
     def take(self) -> KeyColumns:
         """Return all keys, and clear the buffer."""
         self._close_strings()
-        parts, self._parts, self.bytes = self._resolved_parts(), [], 0
-        return concat_keys(parts) if parts else KeyColumns(pa.nulls(0, pa.binary()))
+        parts = self._resolved_parts()
+        self._parts = []
+        self.bytes = 0
+        if parts:
+            return concat_keys(parts)
+        return KeyColumns(pa.nulls(0, pa.binary()))
 
 
 class _KeyCache:

@@ -177,7 +177,8 @@ class CountCombiner(FoldCombiner):
         rows_given = list(self._counted.add_encoded(keys))
         if rows_given:  # The counter was full or the keys are not strings, so start over.
             rows_given += self._counted.take()
-            self._counted, self._keys_repeat = None, False
+            self._counted = None
+            self._keys_repeat = False
         return rows_given
 
     @property
@@ -185,7 +186,9 @@ class CountCombiner(FoldCombiner):
         return self._counted is not None
 
     def take_delayed_rows(self) -> Iterable[Any]:
-        return self._counted.take() if self._counted is not None else ()
+        if self._counted is None:
+            return ()
+        return self._counted.take()
 
 
 class SumCombiner(CountCombiner):
@@ -194,7 +197,10 @@ class SumCombiner(CountCombiner):
     def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
         if constant(values) == 1:
             return self._count(keys)
-        earlier = self.take_delayed_rows() if keys.originals is not None else ()
+        if keys.originals is not None:
+            earlier = self.take_delayed_rows()
+        else:
+            earlier = ()
         return [*earlier, fold_rows(keys.with_values(values), self.reducer)]
 
     def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
@@ -212,13 +218,16 @@ class FunctionCombiner(NoCombiner):
     ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
         self._groups, self._caller = GroupBuffer(bytes_max * 3 // 2), caller  # Combined rows need less memory.
-        self._function, self._sorts_values = prepare_function(function), sorts_values
+        self._function = prepare_function(function)
+        self._sorts_values = sorts_values
         self._rows_in = self._rows_out = 0
 
     @property
     def buffer(self) -> PairBuffer | GroupBuffer:
         pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
-        return self._groups if pays else self._buffer
+        if pays:
+            return self._groups
+        return self._buffer
 
     def opening(self) -> Iterable[Any]:
         return self._rows_from(self._function.opening)
@@ -251,7 +260,8 @@ class FunctionCombiner(NoCombiner):
         """Call `emit` and yield the pairs that it returns as batches of rows."""
         assert not self._buffer.rows
         with self._naming_function():
-            pairs, output = iter(emit()), self._buffer
+            pairs = iter(emit())
+            output = self._buffer
             while (count := output.fill(pairs)) or output.rows:
                 if output.is_full or not count:
                     keys, values = output.take()

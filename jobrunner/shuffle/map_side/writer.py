@@ -71,7 +71,9 @@ class BlockSummary(msgspec.Struct, frozen=True):
     weights: Weights
 
 
-NO_ROWS = BlockSummary(0, 0, 0, 0, Weights())  # Represents empty map output, which has no file.
+NO_ROWS = BlockSummary(
+    digest=0, rows=0, bytes=0, spills=0, weights=Weights()
+)  # Represents empty map output, which has no file.
 
 
 class MapOutputWriter:
@@ -107,9 +109,13 @@ class MapOutputWriter:
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
-        self._attempt, self._token = attempt, token
-        self._reducers, self._plan = reducers, plan
-        self._partition_fn, self._cuts, self._has_headers = partition_fn, cuts, has_headers
+        self._attempt = attempt
+        self._token = token
+        self._reducers = reducers
+        self._plan = plan
+        self._partition_fn = partition_fn
+        self._cuts = cuts
+        self._has_headers = has_headers
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
         self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
         self._is_composite = isinstance(combine, Distinct)
@@ -191,7 +197,8 @@ class MapOutputWriter:
             reducer = self._combiner.reducer
             if reducer is not None and len(self._held) > 1:
                 folded = fold_rows(concat_rows(self._held), reducer)
-                self._held, self._held_bytes = [], 0
+                self._held = []
+                self._held_bytes = 0
                 self._hold(folded)
             if self._held_bytes >= self._half // 2:  # Folding did not help enough.
                 self._spill()
@@ -204,7 +211,10 @@ class MapOutputWriter:
                 rows = rows.filter(pc.invert(is_header))
             if not len(rows):
                 return
-        size = rows.bytes if isinstance(rows, BareRows) else rows_bytes(rows)
+        if isinstance(rows, BareRows):
+            size = rows.bytes
+        else:
+            size = rows_bytes(rows)
         if size > self._plan.record_bytes_max:
             self._check_largest(join_rows([rows]))
         if self._sorts_values and not self._held:  # Reducers sort the values. This reports most mistakes early.
@@ -245,7 +255,9 @@ class MapOutputWriter:
         make_directories(self._scratch, levels=3)  # <job>/<slot>, or a directory in it.
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
-            held, self._held, self._held_bytes = join_rows(self._held), [], 0
+            held = join_rows(self._held)
+            self._held = []
+            self._held_bytes = 0
             for run in self._partitions(held):
                 write_partition(file, run.chunks(), self._plan)
             file.finish()
@@ -255,7 +267,10 @@ class MapOutputWriter:
 
     def _partitions(self, rows: Any) -> Iterator[RowsRun]:
         """Yield each reducer's rows, stably sorted by key."""
-        keys = key_prefixes(rows.column("key")) if self._is_composite else rows.column("key")
+        if self._is_composite:
+            keys = key_prefixes(rows.column("key"))
+        else:
+            keys = rows.column("key")
         is_hashed = self._cuts is None and self._reducers > 1 and len(rows)
         if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
             return phased("sort", self._partition_groups(rows, keys))
@@ -284,12 +299,17 @@ class MapOutputWriter:
             counts = sizes[groups]
             positions = np.repeat(starts[groups] - (np.cumsum(counts) - counts), counts)
             positions += np.arange(len(positions))
-            key_order = None if self._is_composite else np.repeat(firsts[groups], counts)
+            if self._is_composite:
+                key_order = None
+            else:
+                key_order = np.repeat(firsts[groups], counts)
             yield RowsRun(rows, order[positions], self._plan, key_order)
 
     def _by_reducer(self, numbers: Any) -> tuple[Any, list[int]]:
         """Return the indices that stably sort reducer numbers, and the end of each reducer's range."""
-        numbers = numbers.astype(np.uint16) if self._reducers <= 65_536 else numbers  # Enables radix sort.
+        # Enables radix sort.
+        if self._reducers <= 65_536:
+            numbers = numbers.astype(np.uint16)
         return np.argsort(numbers, kind="stable"), np.cumsum(np.bincount(numbers, minlength=self._reducers)).tolist()
 
     def _partition_keys(self, keys: KeyColumns) -> Any:
@@ -331,7 +351,10 @@ class MapOutputWriter:
     def _write(
         self, counters: Callable[[], dict[str, int]], input_digest: int, side_partitions: Sequence[Iterable[Any]]
     ) -> BlockSummary:
-        held = join_rows(self._held) if self._held else key_columns([]).with_values(value_column([]))
+        if self._held:
+            held = join_rows(self._held)
+        else:
+            held = key_columns([]).with_values(value_column([]))
         self._held = []
         held_runs: Iterable[RowsRun] = self._partitions(held)
         digest = None
@@ -355,7 +378,9 @@ class MapOutputWriter:
             Path(getattr(runs[0], "path")).unlink(missing_ok=True)  # noqa: B009
         rows = summary.rows - self._reducers * sum(map(len, self._headers))
         weights = Weights(summary.weights.partitions, self._heavy_hitters.heaviest())
-        return BlockSummary(summary.digest, rows, summary.bytes, len(self._spills), weights)
+        return BlockSummary(
+            digest=summary.digest, rows=rows, bytes=summary.bytes, spills=len(self._spills), weights=weights
+        )
 
     def _final_partitions(self, held_runs: Iterable[RowsRun]) -> Iterator[Iterable[Any]]:
         """Yield the sorted batches of each reducer."""
@@ -417,7 +442,7 @@ def write_partitions(
         size = file.publish(
             path, attempt=attempt, token=token, digest=digest, counters=counters(), input_digest=input_digest
         )
-    return BlockSummary(digest, sum(file.rows), size, 0, weights)
+    return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=0, weights=weights)
 
 
 def _digested(batches: Iterable[Any], partition: int, digest: OutputDigest) -> Iterator[Any]:

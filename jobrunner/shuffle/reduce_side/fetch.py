@@ -133,17 +133,17 @@ def fetch_runs(
     count = len(outputs.owner)
     numbers = range(count) if numbers is None else numbers
     fetch = Fetch(
-        outputs,
-        reducer,
-        job,
-        stage,
-        plan,
-        scratch,
-        cluster_token,
-        certificates,
-        progress,
-        _Budget(plan.fetch_bytes_max),
-        [None] * count,
+        outputs=outputs,
+        reducer=reducer,
+        job=job,
+        stage=stage,
+        limits=plan,
+        scratch=scratch,
+        cluster_token=cluster_token,
+        certificates=certificates,
+        progress=progress,
+        budget=_Budget(plan.fetch_bytes_max),
+        runs=[None] * count,
     )
     remote: dict[int, list[int]] = {}
     for number in numbers:
@@ -168,7 +168,9 @@ def fetch_runs(
 
 def _size_of(run: Run) -> int:
     assert isinstance(run, BytesRun | FileRun)
-    return run.length if isinstance(run, FileRun) else len(run.data)
+    if isinstance(run, FileRun):
+        return run.length
+    return len(run.data)
 
 
 def _raise_lost(fetch: Fetch) -> None:
@@ -201,7 +203,8 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
 
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
-_BACKOFF_S, _BACKOFF_S_MAX = 0.05, 1.0
+_BACKOFF_S = 0.05
+_BACKOFF_S_MAX = 1.0
 _CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
 _DAMAGED_MAX = 2  # Checksum mismatches per partition. One may be a network error; two indicate a corrupt file.
 
@@ -233,7 +236,8 @@ class _Source:
         """Record a run for each map, or the reason that its output is lost."""
         import http.client  # Slow to import, and needed only with more than one worker.
 
-        tries, reason = 0, ""
+        tries = 0
+        reason = ""
         todo = numbers
         while todo:
             if tries >= self._fetch.limits.fetch_retries_max:
@@ -272,7 +276,11 @@ class _Source:
             connection.connect()
             connection.sock.settimeout(timeout_s)
             maps = [(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers]
-            body = msgspec.msgpack.encode(BlocksRequest(fetch.job, fetch.stage, fetch.reducer, maps, ROWS_VERSION))
+            body = msgspec.msgpack.encode(
+                BlocksRequest(
+                    job=fetch.job, stage=fetch.stage, reducer=fetch.reducer, maps=maps, rows_version=ROWS_VERSION
+                )
+            )
             connection.request("POST", PATH, body, {"Authorization": f"Bearer {fetch.cluster_token}"})
             response = connection.getresponse()
             if response.status in (401, 403):
@@ -291,7 +299,10 @@ class _Source:
             raise ConnectionError(f"requested map {number}, got {partition}")
         fetch = self._fetch
         if status != Status.OK:
-            kind = LossKind.MISSING if status == Status.MISSING else LossKind.CORRUPT
+            if status == Status.MISSING:
+                kind = LossKind.MISSING
+            else:
+                kind = LossKind.CORRUPT
             fetch.lost[number] = Lost(kind, f"{self._address} has no complete output of map {number}")
             return
         run, received_checksum = self._keep(response, length, peak)

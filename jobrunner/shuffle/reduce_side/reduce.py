@@ -37,8 +37,11 @@ def reduce_partition(
     if isinstance(reducer, BuiltinReducer):
         return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
     function = prepare_function(reducer)
-    sorter = partial(sort_group, limits, scratch) if limits.sort_values else None
-    groups, batches = groups or Groups(), merge_all(runs, limits, scratch)
+    sorter = None
+    if limits.sort_values:
+        sorter = partial(sort_group, limits, scratch)
+    groups = groups or Groups()
+    batches = merge_all(runs, limits, scratch)
     if stream_of(reducer) == "groups":
         results: Iterable[Any] = function.call(groups.apply(_EACH_GROUP, batches, sorter))
         return iter(results)
@@ -98,7 +101,8 @@ def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePl
 
 def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:
     """Return the rows of all runs in order. Return None if there are none, or if they exceed half of the buffer."""
-    held, size = [], 0
+    held = []
+    size = 0
     for batch in chain.from_iterable(run.batches() for run in runs):
         held.append(batch)
         size += rows_bytes(batch)

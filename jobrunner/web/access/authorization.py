@@ -78,7 +78,9 @@ class Signer:
             raise Denied("invalid token for this cluster")
         start, generation, expires = body.rsplit("_", 2)
         _, role, user = start.split("_", 2)
-        grant = Grant(kind, WebRole[role.upper()], user, int(generation, 16), int(expires, 16))
+        grant = Grant(
+            kind=kind, role=WebRole[role.upper()], user=user, generation=int(generation, 16), expires_s=int(expires, 16)
+        )
         if grant.expires_s <= now_s:
             raise Denied(f"token expired on {datetime.fromtimestamp(grant.expires_s, UTC):%Y-%m-%d %H:%M} UTC")
         return grant
@@ -147,7 +149,8 @@ class Authorizer:
 
     def check_origin(self, method: str, headers: Mapping[str, str]) -> None:
         """Raise Denied if the request may be cross-origin."""
-        site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
+        site = headers.get("Sec-Fetch-Site")
+        origin = headers.get("Origin")
         if site is not None:
             if site not in _OWN_SITES:
                 raise Denied("cross-origin requests are not allowed")

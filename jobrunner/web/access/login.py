@@ -31,7 +31,8 @@ from jobrunner.web.access.authorization import (
     is_secure,
 )
 
-LOGIN, TICKETS = "/login", "/tickets"
+LOGIN = "/login"
+TICKETS = "/tickets"
 TICKET_S = 60
 _TICKETS_MAX = 1_000
 _Body = TypeVar("_Body", bound=msgspec.Struct)
@@ -104,7 +105,11 @@ class Login:
         proof = await _read(request, LoginProof)
         caller, expires_s = await self._check(proof)
         grant = Grant(
-            GrantKind.COOKIE, caller.role, caller.user, await authorizer.generation(caller.user), int(expires_s)
+            kind=GrantKind.COOKIE,
+            role=caller.role,
+            user=caller.user,
+            generation=await authorizer.generation(caller.user),
+            expires_s=int(expires_s),
         )
         return self._set_cookie(
             request, _show(caller), authorizer.signer.sign(grant), int(expires_s - authorizer.wall())
@@ -112,7 +117,8 @@ class Login:
 
     async def _check(self, proof: LoginProof) -> tuple[Caller, float]:
         """Return the caller and the cookie's expiry, which is no later than the token's. Raises Denied."""
-        authorizer, now = self._authorizer, self._authorizer.wall()
+        authorizer = self._authorizer
+        now = self._authorizer.wall()
         if proof.ticket:
             expires_s, caller = self._tickets.pop(proof.ticket, (0.0, ANONYMOUS))
             if expires_s <= now:
@@ -126,7 +132,10 @@ class Login:
 
     def _set_cookie(self, request: web.Request, response: web.Response, value: str, seconds: int) -> web.Response:
         secure = is_secure(request)
-        name = f"__Host-{self._authorizer.cookie}" if secure else self._authorizer.cookie
+        if secure:
+            name = f"__Host-{self._authorizer.cookie}"
+        else:
+            name = self._authorizer.cookie
         response.set_cookie(name, value, max_age=seconds, path="/", httponly=True, samesite="Strict", secure=secure)
         return response
 

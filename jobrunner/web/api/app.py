@@ -52,7 +52,8 @@ class ResponseCache:
         self, key: str, min_index: int, make: Callable[[], Coroutine[None, None, EncodedResponse]]
     ) -> EncodedResponse:
         """Return the cached response for `key` if it reflects log entry `min_index`; otherwise call `make`."""
-        now, made = asyncio.get_running_loop().time(), self._entries.get(key)
+        now = asyncio.get_running_loop().time()
+        made = self._entries.get(key)
         if made is None or made.index < min_index or now - made.at > _SHARED_S or _has_failed(made.response):
             self._entries.pop(key, None)
             made = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
@@ -90,7 +91,10 @@ class App:
 
     async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Handle a request, converting errors to problem responses."""
-        routes, values = TABLE.find(request.path.removeprefix(API)) if request.path.startswith(f"{API}/") else ({}, {})
+        if request.path.startswith(f"{API}/"):
+            routes, values = TABLE.find(request.path.removeprefix(API))
+        else:
+            routes, values = ({}, {})
         if not routes:
             return problem(404, "UnknownPath", f"there is no {request.path}")
         route = routes.get("GET" if request.method == "HEAD" else request.method)
@@ -113,7 +117,8 @@ class App:
         self, request: web.Request, route: Route, values: dict[str, str], caller: Caller
     ) -> web.StreamResponse:
         if caller.role < route.role:
-            found, needed = caller.role.name.lower(), route.role.name.lower()
+            found = caller.role.name.lower()
+            needed = route.role.name.lower()
             raise Denied(f"role: found {found}, needed: {needed}")
         if request.method == "POST":
             params = from_body(route.parameters, values, await request.read())
@@ -139,10 +144,14 @@ class App:
         self, request: web.Request, route: Route, handle: Callable[[], Awaitable[View | TextResponse | StreamResult]]
     ) -> web.Response:
         """Return the result of `handle` as JSON, or a sufficiently recent cached response."""
-        accepts_gzip, min_index = "gzip" in request.headers.get("Accept-Encoding", ""), request.headers.get(INDEX, "")
+        accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
+        min_index = request.headers.get(INDEX, "")
 
         async def make() -> EncodedResponse:
-            headers = {INDEX: str(index)} if (index := self._source.index()) else {}
+            if index := self._source.index():
+                headers = {INDEX: str(index)}
+            else:
+                headers = {}
             result = await handle()
             if route.created:
                 assert isinstance(result, JobView)

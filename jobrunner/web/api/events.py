@@ -45,7 +45,9 @@ class EventBatch(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        return f"{self.index}-{self.seen}" if self.seen else str(self.index)
+        if self.seen:
+            return f"{self.index}-{self.seen}"
+        return str(self.index)
 
 
 class EventStreams:
@@ -76,7 +78,9 @@ class EventStreams:
                 while stream.is_connected():
                     for number, event in enumerate(batch.events, 1):
                         # Only the last event has the id, so a client that misses it gets the whole batch again.
-                        id = batch.id if number == len(batch.events) else None
+                        id = None
+                        if number == len(batch.events):
+                            id = batch.id
                         await stream.send(event.data, event=event.kind, id=id)
                     await asyncio.sleep(_INTERVAL_S - asyncio.get_running_loop().time() % _INTERVAL_S)
                     batch = await self._after(source, job, batch)
@@ -91,7 +95,8 @@ class EventStreams:
         """Return the batch following `last`, shared among the streams that request it on the same tick."""
         moment = int(asyncio.get_running_loop().time() / _INTERVAL_S)
         if moment != self._moment:
-            self._moment, self._next = moment, {}
+            self._moment = moment
+            self._next = {}
         key = (job, last.id)
         if key not in self._next:
             self._next[key] = asyncio.create_task(batch_after(source, job, last))
@@ -105,7 +110,8 @@ async def batch_after(source: Source, job: JobId | None, last: EventBatch) -> Ev
     """Return the batch following `last`. Raises UnknownJob or Unavailable."""
     changes = await source.call(GetChanges(last.index))
     assert isinstance(changes, Changes)
-    events, seen = [Event(kind, _json(data)) for kind, data in events_of(changes, job)], last.seen
+    events = [Event(kind, _json(data)) for kind, data in events_of(changes, job)]
+    seen = last.seen
     while job is not None and events:
         history = await source.call(GetHistory(job, after=seen, stale=True))
         assert isinstance(history, JobHistory)

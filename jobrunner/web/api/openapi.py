@@ -85,8 +85,14 @@ def _operation(table: Table, route: Route, inputs: dict[str, Any]) -> dict[str, 
         needed = [name for name in required if name in own]
         body = {"type": "object", "properties": own, "required": needed, "additionalProperties": False}
         operation["requestBody"] = {"required": bool(needed), "content": {"application/json": {"schema": body}}}
-    kind = "application/json" if not isinstance(route.response, str) else route.response
-    schema = {"$ref": _REF.format(name=route.response.__name__)} if not isinstance(route.response, str) else {}
+    if not isinstance(route.response, str):
+        kind = "application/json"
+    else:
+        kind = route.response
+    if not isinstance(route.response, str):
+        schema = {"$ref": _REF.format(name=route.response.__name__)}
+    else:
+        schema = {}
     response = {"description": "Success.", "content": {kind: {"schema": schema}}}
     if route.created:
         response["headers"] = {
@@ -102,7 +108,9 @@ def _parameter(location: str, name: str, schema: dict[str, Any], *, required: bo
     schema = dict(schema)
     description = schema.pop("description", "")
     found = {"name": name, "in": location, "required": required, "schema": schema}
-    return {**found, "description": description} if description else found
+    if description:
+        return {**found, "description": description}
+    return found
 
 
 def _text(docstring: str | None) -> str:

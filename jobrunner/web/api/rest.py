@@ -144,10 +144,13 @@ async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobsVi
     more = True
     while more and len(found) < params.limit:
         limit = min(_STEP, params.limit - len(found))
-        query = ListJobs(not params.fresh, after, params.user, params.name, params.state, limit=limit)
+        query = ListJobs(
+            stale=not params.fresh, after=after, user=params.user, name=params.name, states=params.state, limit=limit
+        )
         page = await call_masters(source, query, JobList)
         found += map(job_view, page.jobs)
-        after, more = page.last, page.more
+        after = page.last
+        more = page.more
         await asyncio.sleep(0)
     return JobsView(found, after if more else None)
 
@@ -257,13 +260,15 @@ async def list_attempts(source: Source, params: AttemptsQuery, caller: Caller) -
     """List attempts that are running, were accepted, or ended without a result."""
     task = _task(params.id, params.task)
     found: list[AttemptView] = []
-    after, dropped = params.after, 0
+    after = params.after
+    dropped = 0
     while len(found) < params.limit:
         limit = min(_STEP, params.limit - len(found))
         query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
         page = await call_masters(source, query, AttemptList)
         found += map(attempt_view, page.attempts)
-        after, dropped = page.next, page.dropped
+        after = page.next
+        dropped = page.dropped
         if not after:
             break
         await asyncio.sleep(0)
@@ -456,7 +461,10 @@ async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> 
     - `job`: the job changed.
     - `history`: {"events": [...]} with the job's new history events. The first contains the whole retained history.
     """
-    job = None if params.job is None else parse_job_id(params.job)
+    if params.job is None:
+        job = None
+    else:
+        job = parse_job_id(params.job)
     return StreamResult(lambda request: STREAMS.serve(request, source, job))
 
 
@@ -466,31 +474,133 @@ async def get_openapi(source: Source, params: NoParameters, caller: Caller) -> T
 
 
 _TEXT = "text/plain"
-_SUBMIT, _OPERATE = WebRole.SUBMIT, WebRole.OPERATE
+_SUBMIT = WebRole.SUBMIT
+_OPERATE = WebRole.OPERATE
 
 TABLE = Table(
     (
-        Route("GET", "/jobs", JobsQuery, JobsView, list_jobs),
-        Route("POST", "/jobs", SubmitBody, JobView, submit_job, _SUBMIT, created=True, waits=True),
-        Route("GET", "/jobs/{job}", JobPath, JobView, get_job),
-        Route("GET", "/jobs/{job}/history", HistoryQuery, HistoryView, get_history),
-        Route("GET", "/jobs/{job}/attempts", AttemptsQuery, AttemptsView, list_attempts),
-        Route("GET", "/jobs/{job}/attempts/{stage}/{partition}/{attempt}/log", LogQuery, _TEXT, get_log, waits=True),
-        Route("GET", "/jobs/{job}/stages/{stage}/columns", ColumnsQuery, ColumnsView, get_columns),
-        Route("GET", "/jobs/{job}/parts", PartsQuery, PartsView, list_parts),
-        Route("GET", "/jobs/{job}/trace", JobPath, "application/json", get_trace),
-        Route("POST", "/jobs/{job}/kill", KillBody, JobView, kill_job, _SUBMIT, waits=True),
-        Route("POST", "/jobs/{job}/priority", PriorityBody, JobView, set_priority, _SUBMIT, waits=True),
-        Route("GET", "/cluster", ClusterQuery, ClusterView, get_cluster, waits=True),
-        Route("GET", "/cluster/history", ClusterEventsQuery, ClusterEventsView, get_cluster_history),
-        Route("POST", "/workers/{worker}/drain", WorkerBody, DrainingView, drain_worker, _OPERATE, waits=True),
-        Route("POST", "/workers/{worker}/resume", WorkerBody, DrainingView, resume_worker, _OPERATE, waits=True),
-        Route("POST", "/masters/{master}/lead", MasterBody, LeaderView, transfer_leadership, _OPERATE, waits=True),
-        Route("GET", "/locks", LocksQuery, LocksView, list_locks, waits=True),
-        Route("POST", "/locks/release", ReleaseBody, LocksView, release_lock, _OPERATE, waits=True),
-        Route("GET", "/targets", NoParameters, "application/json", get_targets),
-        Route("GET", "/events", EventsQuery, "text/event-stream", follow_events),
-        Route("GET", "/openapi.json", NoParameters, "application/json", get_openapi),
+        Route(method="GET", path="/jobs", parameters=JobsQuery, response=JobsView, handler=list_jobs),
+        Route(
+            method="POST",
+            path="/jobs",
+            parameters=SubmitBody,
+            response=JobView,
+            handler=submit_job,
+            role=_SUBMIT,
+            created=True,
+            waits=True,
+        ),
+        Route(method="GET", path="/jobs/{job}", parameters=JobPath, response=JobView, handler=get_job),
+        Route(
+            method="GET", path="/jobs/{job}/history", parameters=HistoryQuery, response=HistoryView, handler=get_history
+        ),
+        Route(
+            method="GET",
+            path="/jobs/{job}/attempts",
+            parameters=AttemptsQuery,
+            response=AttemptsView,
+            handler=list_attempts,
+        ),
+        Route(
+            method="GET",
+            path="/jobs/{job}/attempts/{stage}/{partition}/{attempt}/log",
+            parameters=LogQuery,
+            response=_TEXT,
+            handler=get_log,
+            waits=True,
+        ),
+        Route(
+            method="GET",
+            path="/jobs/{job}/stages/{stage}/columns",
+            parameters=ColumnsQuery,
+            response=ColumnsView,
+            handler=get_columns,
+        ),
+        Route(method="GET", path="/jobs/{job}/parts", parameters=PartsQuery, response=PartsView, handler=list_parts),
+        Route(
+            method="GET", path="/jobs/{job}/trace", parameters=JobPath, response="application/json", handler=get_trace
+        ),
+        Route(
+            method="POST",
+            path="/jobs/{job}/kill",
+            parameters=KillBody,
+            response=JobView,
+            handler=kill_job,
+            role=_SUBMIT,
+            waits=True,
+        ),
+        Route(
+            method="POST",
+            path="/jobs/{job}/priority",
+            parameters=PriorityBody,
+            response=JobView,
+            handler=set_priority,
+            role=_SUBMIT,
+            waits=True,
+        ),
+        Route(
+            method="GET",
+            path="/cluster",
+            parameters=ClusterQuery,
+            response=ClusterView,
+            handler=get_cluster,
+            waits=True,
+        ),
+        Route(
+            method="GET",
+            path="/cluster/history",
+            parameters=ClusterEventsQuery,
+            response=ClusterEventsView,
+            handler=get_cluster_history,
+        ),
+        Route(
+            method="POST",
+            path="/workers/{worker}/drain",
+            parameters=WorkerBody,
+            response=DrainingView,
+            handler=drain_worker,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(
+            method="POST",
+            path="/workers/{worker}/resume",
+            parameters=WorkerBody,
+            response=DrainingView,
+            handler=resume_worker,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(
+            method="POST",
+            path="/masters/{master}/lead",
+            parameters=MasterBody,
+            response=LeaderView,
+            handler=transfer_leadership,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(method="GET", path="/locks", parameters=LocksQuery, response=LocksView, handler=list_locks, waits=True),
+        Route(
+            method="POST",
+            path="/locks/release",
+            parameters=ReleaseBody,
+            response=LocksView,
+            handler=release_lock,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(method="GET", path="/targets", parameters=NoParameters, response="application/json", handler=get_targets),
+        Route(
+            method="GET", path="/events", parameters=EventsQuery, response="text/event-stream", handler=follow_events
+        ),
+        Route(
+            method="GET",
+            path="/openapi.json",
+            parameters=NoParameters,
+            response="application/json",
+            handler=get_openapi,
+        ),
     )
 )
 

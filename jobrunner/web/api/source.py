@@ -92,7 +92,12 @@ async def log_of_worker(source: Source, info: AttemptInfo, stream: str, offset: 
 
 def retained_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Return a chunk of the log tail or traceback that the masters keep for a failed attempt."""
-    text = info.traceback if stream == "traceback" else info.tail if stream == "stderr" else ""
+    if stream == "traceback":
+        text = info.traceback
+    elif stream == "stderr":
+        text = info.tail
+    else:
+        text = ""
     data = text.encode()
     began = start_of(offset, len(data))
     return LogChunk(data[began:], began, len(data), "tail")

@@ -69,7 +69,10 @@ class _JobFields(Parameters, frozen=True):
 def _option_fields() -> Iterator[tuple[Any, ...]]:
     for name, option in _OPTIONS.items():
         required = is_required(SubmitOptions, name)
-        kind = option.kind.json_type | None if option.default is None and not required else option.kind.json_type
+        if option.default is None and not required:
+            kind = option.kind.json_type | None
+        else:
+            kind = option.kind.json_type
         field = name, Annotated[kind, msgspec.Meta(description=option.help)]
         yield field if required else (*field, option.default)
 
@@ -153,7 +156,8 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
     except SpecError as error:
         return 400, str(error)
     with tempfile.TemporaryDirectory(prefix="jobrunner-submit-") as directory:
-        token, settings = Path(directory, "token"), Path(directory, "cluster.toml")
+        token = Path(directory, "token")
+        settings = Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
         settings.write_text(dump_toml(config.settings))
         arguments += [f"--cluster={','.join(masters)}", f"--token-file={token}", f"--config={settings}"]

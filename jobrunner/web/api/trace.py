@@ -45,7 +45,8 @@ class _StageColumns:
     """A stage's columns, with runs of rows sorted by start time."""
 
     def __init__(self, name: str, kind: str) -> None:
-        self.name, self.kind = name, kind
+        self.name = name
+        self.kind = kind
         self.columns = {column: array(code) for column, code in _TYPES.items()}
         self.runs: list[array[int]] = []
 
@@ -56,7 +57,8 @@ class _StageColumns:
 
     def sort(self, first: int) -> None:
         """Sort one run of rows."""
-        began, state = self.columns["began_ms"], self.columns["state"]
+        began = self.columns["began_ms"]
+        state = self.columns["state"]
         rows = range(first, min(first + _RUN_ROWS, len(state)))
         self.runs.append(array("Q", sorted(began[row] << 32 | row for row in rows if state[row])))
 
@@ -65,10 +67,22 @@ class _StageColumns:
             self.columns[name] for name in ("state", "ran_ms", "worker", "read_kib", "written_kib")
         )
         for value in run:
-            began_ms, row = value >> 32, value & 0xFFFFFFFF
-            took_ms = ran[row] if state[row] == 2 else max(0, now_ms - began_ms)
-            yield Bar(began_ms, worker[row], took_ms, f"{self.name}/{row}", self.kind, _STATES[state[row]],
-                       read[row], written[row])  # fmt: skip
+            began_ms = value >> 32
+            row = value & 0xFFFFFFFF
+            if state[row] == 2:
+                took_ms = ran[row]
+            else:
+                took_ms = max(0, now_ms - began_ms)
+            yield Bar(
+                began_ms=began_ms,
+                worker=worker[row],
+                ran_ms=took_ms,
+                name=f"{self.name}/{row}",
+                kind=self.kind,
+                state=_STATES[state[row]],
+                read_kib=read[row],
+                written_kib=written[row],
+            )
 
 
 async def trace_file(source: Source, status: JobStatus) -> AsyncIterator[bytes]:
@@ -97,14 +111,16 @@ def _next_chunk(bars: Iterator[Bar], tracks: "Tracks") -> bytes:
 
 
 async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _StageColumns:
-    tasks, rows = 1, 0
+    tasks = 1
+    rows = 0
     while rows < tasks:
         page = await source.call(GetColumns(status.id, found.name, rows, stale=True))  # type: ignore[arg-type]
         assert isinstance(page, TaskColumns)
         if not page.state:
             break
         found.add(page)
-        tasks, rows = page.tasks, rows + len(page.state)
+        tasks = page.tasks
+        rows = rows + len(page.state)
         await asyncio.sleep(0)
     for first in range(0, rows, _RUN_ROWS):
         found.sort(first)
@@ -122,12 +138,17 @@ async def _failed(source: Source, status: JobStatus) -> list[Bar]:
         infos += page.attempts
         after = page.next or None
     return sorted(
-        Bar(max(0, info.began_ms - status.submitted_ms), info.worker_id or 0,
-             max(0, (info.ended_ms or info.began_ms) - info.began_ms),
-             f"{info.attempt.stage}/{info.attempt.partition}/{info.attempt.attempt}", info.kind, info.state)
+        Bar(
+            began_ms=max(0, info.began_ms - status.submitted_ms),
+            worker=info.worker_id or 0,
+            ran_ms=max(0, (info.ended_ms or info.began_ms) - info.began_ms),
+            name=f"{info.attempt.stage}/{info.attempt.partition}/{info.attempt.attempt}",
+            kind=info.kind,
+            state=info.state,
+        )
         for info in infos
         if info.began_ms is not None
-    )  # fmt: skip
+    )
 
 
 class _WorkerTracks(msgspec.Struct):

@@ -50,7 +50,8 @@ async def master_metrics(
 
 
 async def _of_cluster(parts: MasterParts, controller: Controller) -> Iterable[Metric]:
-    state, settings = parts.master.state, parts.config.settings.web
+    state = parts.master.state
+    settings = parts.config.settings.web
     totals = state.totals.copy()
     metrics = [*_workers(parts, controller), *_notifications(state), *_ended(state)]
     metrics += await _jobs(state, totals, parts.master.wall_ms() - settings.stalled_ms)
@@ -98,11 +99,20 @@ def _notifications(state: MasterState) -> Iterator[Metric]:
 
 
 def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
-    state, suspects = parts.master.state, parts.master.suspects()
+    state = parts.master.state
+    suspects = parts.master.suspects()
     workers = Counter({(of,): 0 for of in ("live", "suspect", "draining", "avoided")})
     for id, session in state.sessions.live.items():
-        is_draining, is_avoided = state.sessions.is_draining(session), controller.health.is_avoided(id)
-        of = "suspect" if id in suspects else "draining" if is_draining else "avoided" if is_avoided else "live"
+        is_draining = state.sessions.is_draining(session)
+        is_avoided = controller.health.is_avoided(id)
+        if id in suspects:
+            of = "suspect"
+        elif is_draining:
+            of = "draining"
+        elif is_avoided:
+            of = "avoided"
+        else:
+            of = "live"
         workers[of,] += 1
     busy = sum(state.assigned.slots.queues.values())
     slots = {("busy",): busy, ("free",): state.assigned.slots_total - busy}
@@ -111,7 +121,8 @@ def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
 
 
 async def _locks(state: MasterState) -> list[Metric]:
-    modes, waiters = Counter({("exclusive",): 0, ("shared",): 0}), 0
+    modes = Counter({("exclusive",): 0, ("shared",): 0})
+    waiters = 0
     locks = iter(list(state.service.names.locks.values()))
     while some := list(islice(locks, _LOCKS_BATCH)):
         for lock in some:
@@ -141,7 +152,10 @@ def _names(totals: EndedTotals, names_max: int) -> Iterator[Metric]:
     names = list(totals.names.items())
     found: dict[tuple[str, ...], NameTotals] = {}
     for position, (name, states) in enumerate(names):
-        shown = name if len(names) - position <= names_max else _OTHER
+        if len(names) - position <= names_max:
+            shown = name
+        else:
+            shown = _OTHER
         for state, one in states.items():
             before = found.get((shown, str(state)), NameTotals())
             latest = max(before, one, key=lambda each: each.ended_ms)

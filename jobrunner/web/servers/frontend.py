@@ -79,7 +79,8 @@ class FrontEnd:
         return response
 
     async def _dispatch(self, request: web.Request) -> web.StreamResponse:
-        authorizer, path = self._authorizer, request.path
+        authorizer = self._authorizer
+        path = request.path
         authorizer.check_name(request.headers)
         if request.method in READS:
             if path in ("/livez", "/readyz"):
@@ -108,7 +109,10 @@ class FrontEnd:
         checks = [check for check in self._health() if check.critical or request.path == "/readyz"]
         lines = [f"{check.name}: {'ok' if check.ok else 'failed'}" for check in checks]
         ok = all(check.ok for check in checks)
-        shown = lines if "verbose" in request.query else ["ok" if ok else "failed"]
+        if "verbose" in request.query:
+            shown = lines
+        else:
+            shown = ["ok" if ok else "failed"]
         return web.Response(status=200 if ok else 503, text="\n".join(shown) + "\n")
 
 
@@ -184,7 +188,8 @@ class SharedUiServer:
         await self._server.stop()
 
     async def _serve(self) -> None:
-        section, context = self._section, None
+        section = self._section
+        context = None
         address = ui_address(section)
         assert address is not None, "web.listen is not set"
         # A busy port or missing file must not crash the master: the cluster does not depend on the web UI.

@@ -59,7 +59,8 @@ class MasterSource:
     def _connection(self) -> MasterClient:
         """Return the client used to forward requests to the leader."""
         if self._leader is None:
-            config, roster = self._parts.config, self._parts.roster
+            config = self._parts.config
+            roster = self._parts.roster
             addresses = [*roster.other_addresses(), roster.own_address]
             self._leader = connect_masters(
                 addresses, cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings
@@ -84,7 +85,8 @@ class MasterWebHandler:
     def __init__(self, parts: MasterParts) -> None:
         self._parts = parts
         self._source = MasterSource(parts)
-        settings, roster = parts.config.settings, parts.roster
+        settings = parts.config.settings
+        roster = parts.roster
         authorizer = Authorizer(
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,

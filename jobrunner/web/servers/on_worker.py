@@ -19,10 +19,12 @@ from jobrunner.worker.daemon.master_session import measure_load
 
 
 async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
-    config, totals = parts.config, parts.totals
+    config = parts.config
+    totals = parts.totals
     load = await asyncio.to_thread(measure_load, config.directory, config.capacity.memory_bytes)
     busy = sum(1 for _ in parts.core.running())
-    seconds, moved = {}, {}
+    seconds = {}
+    moved = {}
     for name, count in totals.phases.items():
         kind, phase, unit = name.split(".")
         if unit == "us":

@@ -70,7 +70,9 @@ CHAIN_DELAY_S = 0.2  # Maximum delay for reports while the rest of their chain i
 
 def chained_after(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
     """Return the attempts chained directly after `before`, whether or not they have started."""
-    return [attempts[token] for token in before.successors if token in attempts] if before is not None else []
+    if before is None:
+        return []
+    return [attempts[token] for token in before.successors if token in attempts]
 
 
 def has_unfinished_successor(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
@@ -103,7 +105,9 @@ def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> 
 
 def has_result(report: Ended) -> bool:
     """Return whether this report allows chained attempts to start."""
-    return report.outcome == "done" if isinstance(report, CommitTaskDone) else not isinstance(report, Failed)
+    if isinstance(report, CommitTaskDone):
+        return report.outcome == "done"
+    return not isinstance(report, Failed)
 
 
 def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
@@ -116,7 +120,15 @@ def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
 def outputs_here(start: Start, done: MapDone, owner: BlockOwner) -> MapOutputs:
     """Build the MapOutputs that a master would return for `start`, whose only input is the local output `done`."""
     version = start.inputs[0].version
-    return MapOutputs(version, [owner], [0], [done.attempt.attempt], [done.token], [done.digest], [done.bytes])
+    return MapOutputs(
+        version=version,
+        owners=[owner],
+        owner=[0],
+        attempt=[done.attempt.attempt],
+        token=[done.token],
+        digest=[done.digest],
+        bytes=[done.bytes],
+    )
 
 
 def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
@@ -165,14 +177,18 @@ class Attempts:
     def registered(self, session: SessionId, epoch: Epoch) -> None:
         """Record a successful registration. Instructions for other sessions are rejected from now on."""
         if session != self.session:
-            self.session, self.sequence, self._sequence_last = session, 0, 0
+            self.session = session
+            self.sequence = 0
+            self._sequence_last = 0
         self.leader(epoch)
 
     def leader(self, epoch: Epoch) -> bool:
         """Record a leader of `epoch`. Return True if the epoch is new."""
         if epoch <= self.epoch:
             return False
-        self.epoch, self.sequence, self._sequence_last = epoch, 0, 0
+        self.epoch = epoch
+        self.sequence = 0
+        self._sequence_last = 0
         return True
 
     def instruct(self, message: Instruct) -> list[Action]:
@@ -216,7 +232,9 @@ class Attempts:
 
     def session_ended(self) -> list[Action]:
         """Stop everything after the session expires. Possible winners are kept and reported in the next session."""
-        self.session, self.sequence, self._sequence_last = SessionId(0), 0, 0
+        self.session = SessionId(0)
+        self.sequence = 0
+        self._sequence_last = 0
         actions: list[Action] = []
         for token, attempt in list(self._attempts.items()):
             if attempt.phase is not Phase.ENDED:
@@ -238,7 +256,8 @@ class Attempts:
         """Mark an attempt as ready, with a progress timeout of `timeout_s`. The slot owner defaults to its job."""
         attempt = self._attempts.get(token)
         if attempt is not None and attempt.phase is Phase.PREPARING:
-            attempt.timeout_s, attempt.owner = timeout_s, owner or attempt.start.attempt.job
+            attempt.timeout_s = timeout_s
+            attempt.owner = owner or attempt.start.attempt.job
             self._make_ready(attempt)
         return self._fill_slots()
 
@@ -248,7 +267,10 @@ class Attempts:
             # The worker registers again only after all slots have exited, and nothing would stop a new one.
             return []
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
-        free = 0 if any(slot.owner == owner for slot in slots) else self.slots_max - sum(slot.width for slot in slots)
+        if any(slot.owner == owner for slot in slots):
+            free = 0
+        else:
+            free = self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner) for _ in range(min(count, free))]
 
     def end_idle(self, owner: SlotOwner) -> list[Action]:
@@ -307,7 +329,9 @@ class Attempts:
         slot.step(SlotEvent.RECALLED)
         self._requeue(slot, tokens)
         actions: list[Action] = []
-        first = self._attempts[slot.queue[0]] if slot.queue else None
+        first = None
+        if slot.queue:
+            first = self._attempts[slot.queue[0]]
         if first is not None and first.withdrawn and not slot.is_dying:
             actions = self._stop_running(first, slot, first.withdrawn)
         return actions + self._fill_slots()
@@ -402,8 +426,12 @@ class Attempts:
     def running_on(self, number: int) -> Start | None:
         """Return the attempt that a slot is running, if any."""
         slot = self._slots.get(number)
-        attempt = self._attempts.get(slot.queue[0]) if slot is not None and slot.queue else None
-        return attempt.start if attempt is not None else None
+        attempt = None
+        if slot is not None and slot.queue:
+            attempt = self._attempts.get(slot.queue[0])
+        if attempt is None:
+            return None
+        return attempt.start
 
     def running(self) -> list[tuple[int, Start]]:
         """Return the slots that are running user code, with their attempts."""
@@ -443,12 +471,14 @@ class Attempts:
         return [prepare(attempt, before)]
 
     def _make_ready(self, attempt: LocalAttempt) -> None:
-        attempt.phase, attempt.slot = Phase.READY, 0
+        attempt.phase = Phase.READY
+        attempt.slot = 0
         heappush(self._ready[attempt.start.kind in USER_KINDS], attempt.start.token)
 
     def _end(self, attempt: LocalAttempt, report: Ended) -> list[Action]:
         """Store the report until its verdict arrives, and prepare or drop the chained attempts."""
-        attempt.phase, attempt.report = Phase.ENDED, report
+        attempt.phase = Phase.ENDED
+        attempt.report = report
         self._ended.add(attempt.start.token)
         successors = chained_after(self._attempts, attempt)
         if has_result(report):
@@ -537,7 +567,8 @@ class Attempts:
     def _begin_first(self, slot: Slot) -> None:
         if slot.queue:
             attempt = self._attempts[slot.queue[0]]
-            attempt.phase, slot.job = Phase.RUNNING, attempt.start.attempt.job
+            attempt.phase = Phase.RUNNING
+            slot.job = attempt.start.attempt.job
             attempt.started_at = attempt.progress_at = self._now or 0.0
 
     def _fill_slots(self) -> list[Action]:
@@ -558,8 +589,12 @@ class Attempts:
 
         Idle slots of other owners are killed if there is no capacity for a new slot.
         """
-        owner, size = attempt.owner if user else None, attempt.start.size
-        slots_max = self.slots_max if user else self.commit_slots_max
+        owner = attempt.owner if user else None
+        size = attempt.start.size
+        if user:
+            slots_max = self.slots_max
+        else:
+            slots_max = self.commit_slots_max
         choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
         if not choice.idle and attempt.start.inputs and (queued := self._queue(attempt)):
             return queued  # Queueing is faster than forking a new slot.
@@ -574,15 +609,19 @@ class Attempts:
         """Queue an attempt at its owner's least loaded slot, if the prefetch policy allows it."""
         if attempt.start.size.slots > 1 or attempt.start.size.gpus:
             return []
-        sent_max, waiting_max = self.slot_attempts_max, self._prefetch.waiting_max(attempt.start)
+        sent_max = self.slot_attempts_max
+        waiting_max = self._prefetch.waiting_max(attempt.start)
         number = shortest_queue(self._slots, attempt.owner, waiting_max=waiting_max, sent_max=sent_max)
-        return [self._send(number, attempt)] if number else []
+        if not number:
+            return []
+        return [self._send(number, attempt)]
 
     def _send(self, number: int, attempt: LocalAttempt) -> RunAttempt:
         slot = self._slots[number]
         slot.queue.append(attempt.start.token)
         slot.sent += 1
-        attempt.phase, attempt.slot = Phase.PREFETCHED, number
+        attempt.phase = Phase.PREFETCHED
+        attempt.slot = number
         if len(slot.queue) == 1:
             self._begin_first(slot)
         return RunAttempt(number, attempt.start, slot.gpus)

@@ -57,7 +57,9 @@ class LocalAttempt(msgspec.Struct):
 
     def describe(self, now: float) -> HeldAttempt:
         """Return the attempt's heartbeat entry. It counts as running until its report is acknowledged."""
-        run_ms = int(1000 * (now - self.started_at)) if self.phase is Phase.RUNNING else 0
+        run_ms = 0
+        if self.phase is Phase.RUNNING:
+            run_ms = int(1000 * (now - self.started_at))
         return HeldAttempt(self.start.token, self.phase in (Phase.RUNNING, Phase.ENDED), self.has_input, run_ms)
 
 
@@ -140,7 +142,9 @@ def shortest_queue(slots: Mapping[int, Slot], owner: SlotOwner, *, waiting_max: 
         ),
         default=(waiting_max, 0),
     )
-    return number if waiting < waiting_max else 0
+    if waiting < waiting_max:
+        return number
+    return 0
 
 
 class PrefetchPolicy:
@@ -176,11 +180,15 @@ class PrefetchPolicy:
         prefetched.
         """
         if start.kind is TaskKind.REDUCE and self._queue_max:
-            return SMALL_JOB_QUEUE_MAX if self._maps_us.get(start.attempt.job, SMALL_JOB_US) < SMALL_JOB_US else 0
+            if self._maps_us.get(start.attempt.job, SMALL_JOB_US) < SMALL_JOB_US:
+                return SMALL_JOB_QUEUE_MAX
+            return 0
         if start.kind is not TaskKind.MAP or start.inputs:
             return 0
         median = self._median_us.get((start.attempt.job, start.attempt.stage), self._first_us)
-        return 0 if median > SHORT_US else min(self._queue_max, int(QUEUE_US / max(median, 1.0)))
+        if median > SHORT_US:
+            return 0
+        return min(self._queue_max, int(QUEUE_US / max(median, 1.0)))
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Discard the statistics of all other jobs."""
@@ -211,7 +219,8 @@ def choose_slot(
 
     `gpus` lists all of the worker's GPUs.
     """
-    used, idle = 0, []
+    used = 0
+    idle = []
     for number, slot in slots.items():
         if slot.is_dying or (slot.owner is None) != (owner is None):
             continue
@@ -226,7 +235,10 @@ def choose_slot(
         used -= slots[to_evict[-1]].width
     if used + size.slots > slots_max:
         return SlotChoice(has_capacity=False)
-    taken = {gpu for slot in slots.values() for gpu in slot.gpus} if size.gpus else set()
+    if size.gpus:
+        taken = {gpu for slot in slots.values() for gpu in slot.gpus}
+    else:
+        taken = set()
     free = tuple(gpu for gpu in gpus if gpu not in taken)[: size.gpus]
     if len(free) < size.gpus:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
         return SlotChoice(

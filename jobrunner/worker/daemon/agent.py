@@ -114,7 +114,8 @@ class Agent:
         self._memory = MemoryWatch()
         self._actions: deque[actions.Action] = deque()  # The head is in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
-        self._totals, self._log_store = WorkerTotals(), LogStore(config.settings, config.cluster_dir)
+        self._totals = WorkerTotals()
+        self._log_store = LogStore(config.settings, config.cluster_dir)
         self._server = make_server(
             config,
             self._totals,
@@ -137,7 +138,9 @@ class Agent:
             identity=self._directory.uuid, name=f"worker-{config.name}", decode=self._decoder.decode,
             on_push=self._on_push, on_request=self._on_request, settings=self._settings,
         )  # fmt: skip
-        parts = WorkerParts(config, self._core, self._masters, self._server, self._totals)
+        parts = WorkerParts(
+            config=config, core=self._core, masters=self._masters, server=self._server, totals=self._totals
+        )
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings, config.cluster_dir)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
@@ -145,10 +148,20 @@ class Agent:
             config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs, finished=self._finished,
             limits=self._settings.resume,
         )  # fmt: skip
-        number = config.name if self._directory.number is None else self._directory.number
+        if self._directory.number is None:
+            number = config.name
+        else:
+            number = self._directory.number
         identity = self._directory.uuid, uuid.uuid4().hex, number, self.address, os.getpid()
         hello = RegisterWorker(*identity, this_host(), config.slots, config.capacity)
-        self._session = MasterSession(self, self._core, self._masters, hello, self._settings, self._directory.check)
+        self._session = MasterSession(
+            owner=self,
+            core=self._core,
+            masters=self._masters,
+            hello=hello,
+            settings=self._settings,
+            check_directory=self._directory.check,
+        )
         logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
         self._spawn(self._keep_session())
         self._spawn(self._janitor.run())
@@ -224,7 +237,9 @@ class Agent:
 
     def _memory_limit(self, start: Start) -> int:
         plan = self._artifacts.cached_plan(start.plan)
-        of_job = plan.attempt.memory_bytes if plan is not None else 0
+        of_job = 0
+        if plan is not None:
+            of_job = plan.attempt.memory_bytes
         return start.size.memory_bytes or of_job or self._slot_memory
 
     # --- from the masters --------------------------------------------------------------------------------------------
@@ -336,7 +351,8 @@ class Agent:
         task.add_done_callback(lambda done: self._preparing.pop(start.token, None))
 
     def _on_prepared(self, start: Start, plan: JobPlan) -> None:
-        timeout_s, owner = plan.attempt.timeout_ms / 1000, self._owners.owner(plan)
+        timeout_s = plan.attempt.timeout_ms / 1000
+        owner = self._owners.owner(plan)
         if start.kind not in USER_KINDS:
             timeout_s = max(timeout_s, _COMMIT_TIMEOUT_S)
         elif owner != plan.job:
@@ -388,7 +404,8 @@ class Agent:
                     self.perform(self._core.expect(owner, first_tasks))
 
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
-        job, owner = start.attempt.job, self._owners.owner(plan)
+        job = start.attempt.job
+        owner = self._owners.owner(plan)
         code = await self._artifacts.blob(plan.code)
         for blob in plan.large_blobs.values():
             await self._artifacts.large_blob(job, blob)
@@ -537,7 +554,9 @@ class Agent:
                 log.traceback(self.without_secrets(failed).traceback)
 
     def _keep_for_replay(self, start: Start | None) -> None:
-        plan = self._artifacts.cached_plan(start.plan) if start is not None and start.kind in USER_KINDS else None
+        plan = None
+        if start is not None and start.kind in USER_KINDS:
+            plan = self._artifacts.cached_plan(start.plan)
         if start is not None and plan is not None:
             files = {"plan": blob_file(self._directory, start.plan), "code": blob_file(self._directory, plan.code)}
             large = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]

@@ -201,7 +201,9 @@ def _key_of(request: GetMapOutputs | GetWinners) -> Key:
 def _rows(response: msgspec.Struct) -> int:
     if isinstance(response, MapOutputs):
         return len(response.owner)
-    return len(response.winners) if isinstance(response, Winners) else 0
+    if not isinstance(response, Winners):
+        return 0
+    return len(response.winners)
 
 
 def _join(whole: msgspec.Struct, page: msgspec.Struct) -> msgspec.Struct:
@@ -214,12 +216,12 @@ def _join(whole: msgspec.Struct, page: msgspec.Struct) -> msgspec.Struct:
     numbers = {owner: number for number, owner in enumerate(whole.owners)}
     of_page = [numbers.setdefault(owner, len(numbers)) for owner in page.owners]
     return MapOutputs(
-        whole.version,
-        list(numbers),
-        whole.owner + [of_page[owner] for owner in page.owner],
-        whole.attempt + page.attempt,
-        whole.token + page.token,
-        whole.digest + page.digest,
-        whole.bytes + page.bytes,
-        page.more,
+        version=whole.version,
+        owners=list(numbers),
+        owner=whole.owner + [of_page[owner] for owner in page.owner],
+        attempt=whole.attempt + page.attempt,
+        token=whole.token + page.token,
+        digest=whole.digest + page.digest,
+        bytes=whole.bytes + page.bytes,
+        more=page.more,
     )

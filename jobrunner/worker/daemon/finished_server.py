@@ -35,7 +35,8 @@ def serve_finished(server: RpcServer, root: str, limits: ResumeSection) -> None:
         return web.json_response(store.names())
 
     def record(request: web.Request) -> web.StreamResponse:
-        lineage, token = _lineage(request), int(_checked(request.query.get("attempt"), _NUMBER))
+        lineage = _lineage(request)
+        token = int(_checked(request.query.get("attempt"), _NUMBER))
         for name in store.names(lineage):
             is_of_run = name.startswith(f"{request.query.get('run')}.") and name.endswith(JOURNAL)
             if is_of_run and (found := find_task(store.read(f"{lineage}/{name}"), token)):

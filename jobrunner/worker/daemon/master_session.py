@@ -125,12 +125,16 @@ class MasterSession:
 
     def send_reports(self) -> None:
         """Report finished attempts, after a short batching delay if others will finish soon."""
-        delay_s, loop = self._core.report_delay_s, asyncio.get_running_loop()
+        delay_s = self._core.report_delay_s
+        loop = asyncio.get_running_loop()
         if self._batching is None:
             self._batching_since = loop.time()
         else:
             self._batching.cancel()
-        self._batching = loop.call_at(self._batching_since + delay_s, self._end_batching) if delay_s else None
+        if delay_s:
+            self._batching = loop.call_at(self._batching_since + delay_s, self._end_batching)
+        else:
+            self._batching = None
         if not delay_s:
             self._report_due.set()
 
@@ -176,7 +180,9 @@ class MasterSession:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         for task in done:
-            error = task.exception() if not task.cancelled() else None
+            error = None
+            if not task.cancelled():
+                error = task.exception()
             if error is not None and not isinstance(error, SessionEnded):
                 raise error
 
@@ -185,7 +191,9 @@ class MasterSession:
             self._check_directory()
             self._heartbeat_due.clear()
             core = self._core
-            heartbeat = WorkerHeartbeat(core.session, core.epoch, core.sequence, core.held(), self.load)
+            heartbeat = WorkerHeartbeat(
+                session=core.session, epoch=core.epoch, sequence=core.sequence, held=core.held(), load=self.load
+            )
             self.load = None
             try:
                 response = await self._masters.call(
@@ -276,7 +284,9 @@ class MasterSession:
             logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)
 
     def _masked(self, report: Ended) -> Ended:
-        return self._owner.without_secrets(report) if isinstance(report, Failed) else report
+        if isinstance(report, Failed):
+            return self._owner.without_secrets(report)
+        return report
 
     def _shorten_tail(self, report: Ended) -> Ended:
         """Truncate a failed attempt's log tail so that the report fits, regardless of attempt.tail_bytes_max."""
@@ -286,7 +296,8 @@ class MasterSession:
 
     def _fail_if_too_large(self, report: Ended) -> Ended:
         """Replace an oversized result with a fatal failure. Otherwise it would be retried forever."""
-        size, size_max = len(msgspec.msgpack.encode(report)), 2 * self._bytes_max - _ENVELOPE_BYTES
+        size = len(msgspec.msgpack.encode(report))
+        size_max = 2 * self._bytes_max - _ENVELOPE_BYTES
         if size <= size_max:
             return report
         message = (
@@ -337,8 +348,15 @@ def measure_load(directory: str, memory_max_bytes: int) -> WorkerLoad:
     """
     try:
         disk = shutil.disk_usage(directory)
-        free_bytes, total_bytes = disk.free, disk.total
+        free_bytes = disk.free
+        total_bytes = disk.total
     except OSError:
         free_bytes = total_bytes = 0
     load = round(os.getloadavg()[0], 2)
-    return WorkerLoad(tree_bytes(os.getpid()), memory_max_bytes, free_bytes, total_bytes, load)
+    return WorkerLoad(
+        memory_bytes=tree_bytes(os.getpid()),
+        memory_max_bytes=memory_max_bytes,
+        disk_free_bytes=free_bytes,
+        disk_total_bytes=total_bytes,
+        load=load,
+    )

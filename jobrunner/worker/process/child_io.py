@@ -107,7 +107,10 @@ class Link(Generic[_T]):
         while self._unsent:
             data, fds = self._unsent[0]
             try:
-                sent = socket.send_fds(self._socket, [data], list(fds)) if fds else self._socket.send(data)
+                if fds:
+                    sent = socket.send_fds(self._socket, [data], list(fds))
+                else:
+                    sent = self._socket.send(data)
             except (BlockingIOError, InterruptedError):
                 self._loop.add_writer(self._socket.fileno(), self._write)
                 return
@@ -271,7 +274,9 @@ class ChildOutput:
     def tail(self) -> str:
         """Return the tail of the first attempt's output."""
         self.drain()
-        return self._log.tail.text() if self._log is not None else ""
+        if self._log is None:
+            return ""
+        return self._log.tail.text()
 
     def drain(self) -> None:
         """Drain both pipes into the first attempt's log."""
@@ -289,7 +294,8 @@ class ChildOutput:
         self._logs.popleft()
         if self._log is not None:
             self._log.close()
-        self._log, self._first_ended = None, False
+        self._log = None
+        self._first_ended = False
 
     def _writer_is_known(self) -> bool:
         if self.attempts <= 1:

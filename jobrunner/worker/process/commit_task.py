@@ -35,7 +35,8 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
     """Run one commit task. Raises StorageFailed, CorruptData or OSError for retryable failures."""
     start = run.start
     committer = committer_for(plan)
-    outcome, detail = "done", ""
+    outcome = "done"
+    detail = ""
     try:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
@@ -121,19 +122,23 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = plan.find_stage(start.attempt.stage)
-    files = (
-        [file_range.file for file_range in plan.splits[plan.split_of(start.attempt)]]
-        if spec and spec.reads_splits
-        else []
-    )
+    if spec and spec.reads_splits:
+        files = [file_range.file for file_range in plan.splits[plan.split_of(start.attempt)]]
+    else:
+        files = []
     files = [file for file in files if plan.inputs[file].is_external]
     if isinstance(error, InputChanged):
         changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
-    name = str(error.filename) if isinstance(error, OSError) and error.filename else None
+    name = None
+    if isinstance(error, OSError) and error.filename:
+        name = str(error.filename)
     suspects = [file for file in files if name and plan.inputs[file].url.endswith(name)] or files
     checks = [_input_check(path_of_file(plan.input_paths, file), plan.inputs[file]) for file in suspects[:1]]
-    writes = spec.final if spec else start.kind is not TaskKind.MERGE
+    if spec:
+        writes = spec.final
+    else:
+        writes = start.kind is not TaskKind.MERGE
     if writes and _can_prove(start, plan):
         checks.append(_output_check(plan, thorough=True))
     return _run_checks(checks, plan)
@@ -198,7 +203,8 @@ def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> De
         except Exception as error:  # Each storage library raises its own exception types.
             if isinstance(error, OSError) and error.errno in _FULL:
                 return None
-            denial, tries = _denial(path, error), tries - 1
+            denial = _denial(path, error)
+            tries = tries - 1
             if denial.kind is not DenialKind.TEMPORARY or not tries:
                 return denial
         time.sleep(pause_s)
@@ -209,9 +215,11 @@ def _denial(path: int, error: Exception) -> Denial:
         return Denial(
             path, DenialKind.MISSING if error.fields["is_missing"] else DenialKind.CHANGED, error.fields["how"]
         )
-    text, is_definite = str(error), isinstance(error, JobrunnerError | FileNotFoundError | PermissionError)
+    text = str(error)
+    is_definite = isinstance(error, JobrunnerError | FileNotFoundError | PermissionError)
     if isinstance(error, OSError):
-        text = f"{error.filename}: {error.strerror}" if error.filename and error.strerror else text
+        if error.filename and error.strerror:
+            text = f"{error.filename}: {error.strerror}"
         is_definite |= error.errno in DEFINITE - {errno.EIO}
     reason = shown_url(" ".join(text.split())).encode(errors="backslashreplace").decode()
     return Denial(path, DenialKind.DEFINITE if is_definite else DenialKind.TEMPORARY, reason)

@@ -138,7 +138,9 @@ class ForkServer:
         watch = portable.open_pid(agent_pid)
         if watch is not None:
             selector.register(watch, selectors.EVENT_READ, lambda: False)
-        running = self._handle_requests() if self.agent.waiting else True
+        running = True
+        if self.agent.waiting:
+            running = self._handle_requests()
         try:
             while running:
                 running = all(key.data() for key, _ in selector.select(_POLL_S))
@@ -318,7 +320,10 @@ def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pi
     else:
         assert isinstance(request, ipc.ForkSlot), request
         fds += server.agent.take_fds(1)
-        main = partial(_waiting_slot_main, request) if request.waits else partial(_slot_main, request, fresh=True)
+        if request.waits:
+            main = partial(_waiting_slot_main, request)
+        else:
+            main = partial(_slot_main, request, fresh=True)
         server.fork(request.child, lambda: main(fds), fds, leaves_orphans=bool(request.code))
 
 
@@ -411,7 +416,8 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
 
 def _begin_slot(fds: list[int]) -> tuple[socket.socket, socket.socket]:
     """Initialize a slot process and return its agent socket and attempt socket."""
-    sock, attempts = socket.socket(fileno=fds[0]), socket.socket(fileno=fds[3])
+    sock = socket.socket(fileno=fds[0])
+    attempts = socket.socket(fileno=fds[3])
     take_stdio(fds[1], fds[2])
     processes.begin_child([sock.fileno(), attempts.fileno()])
     return sock, attempts

@@ -178,7 +178,9 @@ class Pool:
     def can_fork(self, owner: SlotOwner) -> bool:
         """Return whether slots can be forked from the owner's fork server."""
         loaded = self._loaded.get(owner)
-        server = loaded.fork_server if loaded is not None else None
+        server = None
+        if loaded is not None:
+            server = loaded.fork_server
         return server is not None and server.state is ForkServerState.READY
 
     def owners(self) -> list[SlotOwner]:
@@ -186,7 +188,8 @@ class Pool:
         return list(self._loaded)
 
     def _import_in_slot(self, job: _LoadedCode) -> None:
-        job.own_slot, self._spare_slot = self._spare_slot or self._fork_slot(self._base, waits=True), None
+        job.own_slot = self._spare_slot or self._fork_slot(self._base, waits=True)
+        self._spare_slot = None
         job.own_slot.output.add_attempt(lambda: job.log)
         job.own_slot.link.send(job.request)
         loop = asyncio.get_running_loop()
@@ -207,8 +210,10 @@ class Pool:
         """Assign a fork server to the job, unless it already has one."""
         if job.fork_server is not None:
             return
-        job.fork_server, self._spare_server = self._spare_server or self._fork_server(), None
-        job.fork_server.job, job.fork_server.state = job, ForkServerState.IMPORTING
+        job.fork_server = self._spare_server or self._fork_server()
+        self._spare_server = None
+        job.fork_server.job = job
+        job.fork_server.state = ForkServerState.IMPORTING
         job.fork_server.output.add_attempt(make_log)
         job.fork_server.link.send(job.request)
         if self._spare_server_timer is None and not self._one_job:
@@ -225,7 +230,9 @@ class Pool:
                 server.state = ForkServerState.READY
             elif portable.CAN_FORK_USER_CODE:
                 threads = f"start threads at import ({message.threads} run)"
-                what = threads if message.threads > 1 else "leave files or connections open at import"
+                what = "leave files or connections open at import"
+                if message.threads > 1:
+                    what = threads
                 self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports them separately")
         server.output.drain()
         self._end_import(server.job, message)
@@ -283,7 +290,9 @@ class Pool:
             lambda: self._on_slot_closed(slot),
         )
         output.read_messages = link.drain
-        slot = self._children[self._child_last] = _SlotChild(self._child_last, owner, link, output, attempts)
+        slot = self._children[self._child_last] = _SlotChild(
+            child=self._child_last, owner=owner, link=link, output=output, attempts=attempts
+        )
         owner.send(ipc.ForkSlot(slot.child, code, waits, warm_up_directory), [*fds, attempts.other_end()])
         return slot
 
@@ -291,7 +300,9 @@ class Pool:
 
     def start_slot(self, number: int, owner: SlotOwner | None) -> None:
         """Start a slot for an owner, or for commit tasks if `owner` is None."""
-        loaded = self._loaded.get(owner) if owner is not None else None
+        loaded = None
+        if owner is not None:
+            loaded = self._loaded.get(owner)
         if loaded is not None and loaded.own_slot is not None and loaded.own_slot.number is None:
             slot = loaded.own_slot
         elif loaded is None:
@@ -301,7 +312,8 @@ class Pool:
         else:
             self._import_in_fork_server(loaded, loaded.log.tail_only)  # For later slots.
             slot = self._fork_slot(self._base, code=loaded.request.code)
-        slot.number, self._slots[number] = number, slot
+        slot.number = number
+        self._slots[number] = slot
         if not slot.owner.open:
             loop = asyncio.get_running_loop()
             loop.call_soon(self._report_exits_of, slot.owner, "its fork server had exited")
@@ -347,7 +359,9 @@ class Pool:
     def log(self, number: int) -> AttemptLog | None:
         """Return the log of the slot's current attempt."""
         slot = self._slots.get(number)
-        return slot.output.log() if slot is not None else None
+        if slot is None:
+            return None
+        return slot.output.log()
 
     def tail(self, number: int) -> str:
         """Return the log tail of the slot's current attempt."""
@@ -355,7 +369,9 @@ class Pool:
 
     def pid(self, number: int) -> int | None:
         slot = self._slots.get(number)
-        return slot.pid if slot is not None else None
+        if slot is None:
+            return None
+        return slot.pid
 
     def kill_slot(self, number: int) -> None:
         slot = self._slots.get(number)
@@ -371,7 +387,10 @@ class Pool:
     def _poll(self) -> None:
         self.read_messages()
         busy = any(slot.output.attempts > 1 for slot in self._slots.values())
-        self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll) if busy else None
+        if busy:
+            self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
+        else:
+            self._poll_timer = None
 
     def _on_slot_message(self, slot: _SlotChild, message: ipc.FromSlot) -> None:
         if isinstance(message, ipc.ModulesImported | ipc.ImportFailed):
@@ -436,7 +455,9 @@ class Pool:
             self._report_exit(slot, slot.number, EndCause.PREEMPTED, exit_.error)
         elif exit_.signal:
             name = processes.signal_name(exit_.signal)
-            hint = " (out of memory, or killed externally)" if exit_.signal == signal.SIGKILL else ""
+            hint = ""
+            if exit_.signal == signal.SIGKILL:
+                hint = " (out of memory, or killed externally)"
             self._report_exit(slot, slot.number, EndCause.SIGNAL, f"the process was killed by {name}{hint}")
         else:
             text = f"the process exited with status {exit_.status} before the attempt was finished"

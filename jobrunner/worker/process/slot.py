@@ -140,10 +140,13 @@ class SlotProcess:
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
         """Return the inaccessible paths that explain an attempt's failure, if any."""
-        return () if self._plan is None else explain_failure(start, self._plan, error)
+        if self._plan is None:
+            return ()
+        return explain_failure(start, self._plan, error)
 
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
-        start, self._plan = run.start, None
+        start = run.start
+        self._plan = None
 
         def progress() -> None:
             self._agent.send(ipc.ProgressMade(start.token))
@@ -155,7 +158,10 @@ class SlotProcess:
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
         os.environ["TRACEPARENT"] = traceparent(start.attempt.job, start.attempt.stage)
         if self._code is None or self._code.plan_file != run.plan:
-            self._code = load_code(self._code_file, run.plan) if self._code is None else self._code.for_job(run.plan)
+            if self._code is None:
+                self._code = load_code(self._code_file, run.plan)
+            else:
+                self._code = self._code.for_job(run.plan)
             self._stages = self._code.by_stage()
         self._plan = self._code.plan
         if refusal := self._check_access(start, self._plan):
@@ -163,7 +169,9 @@ class SlotProcess:
         stage = self._stages[start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage]
         self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
         may_share = not self._spent and is_tiny(stage.plan) and not stage.plan.brings_files
-        count_before = _count_threads_and_children() if may_share else 0
+        count_before = 0
+        if may_share:
+            count_before = _count_threads_and_children()
         report = stage.run_attempt(run, progress, lambda: self._agent.send(ipc.InputFetched(start.token)))
         self._spent |= (
             may_share and _count_threads_and_children() > count_before
@@ -175,11 +183,13 @@ class SlotProcess:
 
         Masters stop requesting a check once it has passed, but they assign all attempts of a tiny job before that.
         """
-        wanted, now = (start.attempt.job, start.check), time.monotonic()
+        wanted = (start.attempt.job, start.check)
+        now = time.monotonic()
         if wanted == self._checked and now - self._checked_at < _CHECK_VALID_S:
             return None
         refusal = _refuse_without_access(start, plan)
-        self._checked, self._checked_at = None if refusal else wanted, now
+        self._checked = None if refusal else wanted
+        self._checked_at = now
         return refusal
 
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone | Failed:
@@ -206,7 +216,9 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> Failed | None:
     """Check the paths requested by the masters. Return a failure report if this host cannot access one of them."""
     denials = check_paths(start, plan) if start.check else ()
     message = "; ".join(denial.reason for denial in denials)
-    return Failed(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials) if denials else None
+    if not denials:
+        return None
+    return Failed(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials)
 
 
 def _count_threads_and_children() -> int:
@@ -258,9 +270,12 @@ def warm_up(directory: str) -> None:
         fetch_bytes_max=1 << 20, fetch_retries_max=1, fetch_timeout_ms=1_000, compression="none",
     )  # fmt: skip
     with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk is harmless here.
-        attempt, token = AttemptId(JobId("warm-up"), StageName("map"), 0, 0), Token(1)
+        attempt = AttemptId(JobId("warm-up"), StageName("map"), 0, 0)
+        token = Token(1)
         path = block_path(Path(name), attempt, token)
-        writer = MapOutputWriter(name, path, attempt, token, 1, plan, Sum())
+        writer = MapOutputWriter(
+            scratch_dir=name, path=path, attempt=attempt, token=token, reducers=1, plan=plan, combine=Sum()
+        )
         writer.add((f"word{number % 700}", 1) for number in range(2_000))
         writer.finish()
         index = read_index(path)
