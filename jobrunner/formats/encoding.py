@@ -82,7 +82,8 @@ _PLAIN = Content()
 
 def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
     """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
-    if not encoding and _TEXT.fullmatch(head) and not compression_of(url) and not head.startswith((b"BZh", b"WARC")):
+    is_plain_text = _TEXT.fullmatch(head) and not head.startswith((b"BZh", b"WARC"))
+    if is_plain_text and not encoding and not compression_of(url):
         return _PLAIN
     codec = detect_compression(head, url)
     if codec:
@@ -127,8 +128,10 @@ def detect_compression(head: bytes, url: str) -> str:
 def decompress_head(head: bytes, url: str) -> bytes:
     """Return the first bytes of a file's content, or b"" if they are unknown because the codec is not gzip."""
     codec = detect_compression(head, url)
+    if not codec:
+        return head
     if codec != "gzip":
-        return b"" if codec else head
+        return b""
     try:
         return zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(head, HEAD_BYTES)
     except zlib.error:  # The reader reports it.
@@ -137,10 +140,13 @@ def decompress_head(head: bytes, url: str) -> bytes:
 
 def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -> None:
     """Raise ValueError unless a file starts with a magic number. The message names the file's format if it is known."""
-    if not head.startswith(magic):
-        other = recognise_text(decompress_head(head, "")).foreign
-        is_packed = detect_compression(head, "") and (not other or other.startswith(what))
-        raise ValueError("compressed: unpack it" if is_packed else other or f"not {what}")
+    if head.startswith(magic):
+        return
+    other = recognise_text(decompress_head(head, "")).foreign
+    may_hold_format = not other or other.startswith(what)
+    if may_hold_format and detect_compression(head, ""):
+        raise ValueError("compressed: unpack it")
+    raise ValueError(other or f"not {what}")
 
 
 def _guess_utf16(head: bytes) -> str:
@@ -170,8 +176,10 @@ def is_splittable(encoding: str) -> bool:
 
 def check_encoding(word: str, encoding: str) -> None:
     """Raise SpecError for an unknown encoding. "" is allowed."""
+    if not encoding:
+        return
     try:
-        known = not encoding or codecs.lookup(encoding)._is_text_encoding
+        known = codecs.lookup(encoding)._is_text_encoding
     except LookupError:
         known = False
     if not known:
@@ -202,7 +210,7 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
         while data:
             if stream.eof:
                 stream = start()
-                members = members + 1
+                members += 1
             try:
                 text += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
             except (OSError, zlib.error, lzma.LZMAError):
@@ -214,7 +222,8 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     # A gzip member ends with its size modulo 2**32. If that is much smaller, the file probably has several members.
     file.seek(size - 4)
     recorded = int.from_bytes(read_exactly(file, 4), "little")
-    recorded += max(0, round((estimate - recorded) / (1 << 32))) << 32
+    overflows = round((estimate - recorded) / (1 << 32))
+    recorded += max(0, overflows) << 32
     if recorded > 0.6 * estimate:
         return recorded
     return estimate
@@ -281,7 +290,8 @@ def _text_file(file: BinaryIO, head: bytes, content: Content, *, whole: bool) ->
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
         return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=whole)
-    return TextFile(cast(BinaryIO, _Recoded(ahead, file, encoding)), first=content.mark, whole=True, recoded=True)
+    recoded = cast(BinaryIO, _Recoded(ahead, file, encoding))
+    return TextFile(recoded, first=content.mark, whole=True, recoded=True)
 
 
 class _Recoded:

@@ -42,7 +42,9 @@ _PROBLEMS_SHOWN = 5
 _LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
 _ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
 _BUFFER_BYTES = 1 << 16
-_CHUNK_RECORDS, _CHUNK_BYTES = 4_096, 1 << 21  # Limits of a list of records that were yielded individually.
+# Limits of a list of records that were yielded individually.
+_CHUNK_RECORDS = 4_096
+_CHUNK_BYTES = 1 << 21
 
 T = TypeVar("T")
 # Callback for a skipped record. Receives its position, its text and the reason.
@@ -242,11 +244,7 @@ class FileInputFormat(InputFormat):
 
         Override it for checks that involve all files.
         """
-        whole = {
-            number
-            for number, file in enumerate(files)
-            if file.bytes == UNSIZED or (self.decompress and compression_of(file.url))
-        }
+        whole = {number for number, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
         problems = []
         for number, head in _read_heads(self, files, context.split_bytes):
             try:
@@ -258,10 +256,7 @@ class FileInputFormat(InputFormat):
             if not self.is_splittable(files[number], head or b""):
                 whole.add(number)
         refuse_files(problems, self.description or f"{type(self).__name__} files")
-        largest = max((files[n] for n in whole if not files[n].ranges), key=lambda file: file.bytes, default=None)
-        if largest and largest.bytes > max(_LARGE_SPLITS * context.split_bytes, context.tasks and SHARED_BYTES_MAX):
-            text = "input %s is not splittable, so a single map task reads all %d MiB"
-            logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
+        _warn_if_large([files[number] for number in whole if not files[number].ranges], context)
         return whole
 
 
@@ -288,7 +283,8 @@ class SeekingFormat(FileInputFormat):
 
 def sample_of(items: Sequence[T]) -> Sequence[T]:
     """Return evenly spaced items, up to the submitter's limit on opened files."""
-    return items[:: -(-len(items) // _SAMPLE_MAX) or 1]
+    step = -(-len(items) // _SAMPLE_MAX)
+    return items[:: max(1, step)]
 
 
 def is_archive(url: str) -> bool:
@@ -297,30 +293,46 @@ def is_archive(url: str) -> bool:
 
 def refuse_files(problems: list[str], allowed: str) -> None:
     """Raise one SpecError for all problems, if there are any."""
-    if problems:
-        if len(problems) > _PROBLEMS_SHOWN:
-            more = [f"and {len(problems) - _PROBLEMS_SHOWN} more"]
-        else:
-            more = []
-        shown = "; ".join(problems[:_PROBLEMS_SHOWN] + more)
-        raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
+    if not problems:
+        return
+    shown = "; ".join(problems[:_PROBLEMS_SHOWN])
+    if len(problems) > _PROBLEMS_SHOWN:
+        shown += f"; and {len(problems) - _PROBLEMS_SHOWN} more"
+    raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
+
+
+def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
+    return format.decompress and bool(compression_of(file.url))
+
+
+def _warn_if_large(unsplittable: Sequence[InputFile], context: ReadContext) -> None:
+    size_max = _LARGE_SPLITS * context.split_bytes
+    if context.tasks:  # Several tasks then share a small file.
+        size_max = max(size_max, SHARED_BYTES_MAX)
+    largest = max(unsplittable, key=lambda file: file.bytes, default=None)
+    if largest and largest.bytes > size_max:
+        text = "input %s is not splittable, so a single map task reads all %d MiB"
+        logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
 
 
 def _read_heads(
     format: FileInputFormat, files: Sequence[InputFile], split_bytes: int
 ) -> Iterable[tuple[int, bytes | None]]:
     """Return the index and first bytes of each file to validate, or None for an unreadable file."""
-    stored = [n for n, file in enumerate(files) if file.bytes and not (format.decompress and compression_of(file.url))]
+    stored = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
     sample = set(sample_of([number for number in stored if files[number].bytes <= split_bytes]))
     wanted = [number for number in stored if files[number].bytes > split_bytes or number in sample]
 
+    if not format.head_bytes:
+        return [(number, b"") for number in wanted]
+
     def head(number: int) -> tuple[int, bytes | None]:
         try:
-            return number, read_head(files[number].url, format.head_bytes) if format.head_bytes else b""
+            return number, read_head(files[number].url, format.head_bytes)
         except OSError:  # Workers may have permissions that this client lacks.
             return number, None
 
-    if not format.head_bytes or all(is_local(files[n].url) or is_file_server(files[n].url) for n in wanted):
+    if all(is_local(files[n].url) or is_file_server(files[n].url) for n in wanted):
         return map(head, wanted)
     with ThreadPoolExecutor(_THREADS) as pool:
         return list(pool.map(head, wanted))
@@ -343,17 +355,24 @@ def open_file_range(
     file = files[file_range.file]
     if plan.format.one_record_per_file:
         return cast(FileInputFormat, plan.format).open_unread(file)
+    if plan.bad_records == "fail":
+        skip_record = None
     context = ReadContext(
-        encoding=plan.encoding, errors=plan.errors, line_bytes_max=plan.line_bytes_max, batches=batches,
-        counters=counters, skip_record=skip_record if plan.bad_records != "fail" else None, progress=progress,
-    )  # fmt: skip
-    if file.split is not None:
-        if file.is_stored:
-            data = b"".join(read_stored(file.split))
-        else:
-            data = file.split
-        return open_split(plan.format, InputSplit(file.url, data), context)
-    return open_range(plan.format, ByteRange(file, file_range.start, file_range.start + file_range.length, context))
+        encoding=plan.encoding,
+        errors=plan.errors,
+        line_bytes_max=plan.line_bytes_max,
+        batches=batches,
+        counters=counters,
+        skip_record=skip_record,
+        progress=progress,
+    )
+    if file.split is None:
+        end = file_range.start + file_range.length
+        return open_range(plan.format, ByteRange(file, file_range.start, end, context))
+    data = file.split
+    if file.is_stored:
+        data = b"".join(read_stored(file.split))
+    return open_split(plan.format, InputSplit(file.url, data), context)
 
 
 def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
@@ -479,7 +498,7 @@ class _FileReader(_FormatReader):
             raise raw.error.with_traceback(None)
 
     def _with_fields(self, records: list[Any]) -> list[Any]:
-        own = {name for name in self._types if all(type(record) is not dict or name in record for record in records)}
+        own = {name for name in self._types if all(name in record for record in records if type(record) is dict)}
         if not (columns := self._values(own)):
             return records
         return [{**columns, **record} if type(record) is dict else record for record in records]
@@ -489,22 +508,22 @@ class _FileReader(_FormatReader):
             batch = batch.append_column(name, pa.repeat(pa.scalar(value, self._types[name]), len(batch)))
         return batch
 
-    def _values(self, own: Container[str]) -> dict[str, Any]:
+    def _values(self, own: Container[str]) -> dict[str, object]:
         """Return the values of the partition columns, except for the file's `own` columns. Raises BadInput."""
         texts = file_columns(self._range.file)
         url = self._range.file.url
-        values = dict[str, Any]()
+        values: dict[str, object] = {}
         for name, kind in self._types.items():
             if name in own:
                 continue
+            text = texts[name]
             try:
-                text = texts[name]
                 if kind == "string":
                     values[name] = text
                 else:
                     values[name] = pa.scalar(text or None, "string").cast(kind).as_py()
             except ValueError as error:
-                why = f"column {name} in its path: {texts[name]!r} is not a valid {kind}"
+                why = f"column {name} in its path: {text!r} is not a valid {kind}"
                 raise BadInput(f"{url}: {why}", url=url, offset=0) from error
         return values
 
@@ -533,28 +552,43 @@ class _RecordShare(RecordReader):
 
     def _read(self, pull: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
         byte_range = self._range
-        size = self._range.file.bytes
         count = sum(map(len, pull(self._open(reports=byte_range.start == 0))))
-        first, end = ((2 * count * offset + size) // (2 * size) for offset in (byte_range.start, byte_range.end))
+        first = self._record_at(byte_range.start, count=count)
+        end = self._record_at(byte_range.end, count=count)
         self._reader = self._open(reports=False)
+        if first < end:
+            yield from self._between(pull(self._reader), first=first, end=end)
+        check_unchanged(byte_range.file)
+
+    def _record_at(self, offset: int, *, count: int) -> int:
+        """Scale a byte offset to the nearest index among the file's `count` records."""
+        size = self._range.file.bytes
+        return (2 * count * offset + size) // (2 * size)
+
+    def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
+        """Yield the slices of lists or batches that hold the records [first, end)."""
         at = 0
-        for records in pull(self._reader) if first < end else ():
+        for records in chunks:
             self._skipped = max(0, first - at)
             if self._skipped < len(records):
                 yield records[self._skipped : end - at]
             at += len(records)
             if at >= end:
                 break
-        check_unchanged(byte_range.file)
 
     def _open(self, *, reports: bool) -> RecordReader:
         """Open the whole file. Only one pass of one task `reports` bad records and counters."""
         file = self._range.file
         context = self._range.context
         if not reports:
-            skip_record = None if context.skip_record is None else lambda *record: None
-            context = msgspec.structs.replace(context, counters={}, skip_record=skip_record)
+            context = msgspec.structs.replace(context, counters={})
+            if context.skip_record is not None:
+                context = msgspec.structs.replace(context, skip_record=ignore_record)
         return _FileReader(self._format, ByteRange(file, 0, file.bytes, context))
+
+
+def ignore_record(position: RecordPosition, text: str, reason: str) -> None:
+    """Skip a bad record that another task or another pass reports."""
 
 
 def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name: str) -> Iterator[Any]:
@@ -606,7 +640,7 @@ class _YieldedRecords(RecordReader):
     The boundaries of the lists depend only on the records, because every attempt must form the same batches.
     """
 
-    def __init__(self, items: Iterable[Any], context: ReadContext) -> None:
+    def __init__(self, items: Iterable[object], context: ReadContext) -> None:
         self._items = _items_of(items)
         self._progress = context.progress
 
@@ -615,23 +649,31 @@ class _YieldedRecords(RecordReader):
             if isinstance(chunk, list):
                 yield chunk
             else:
-                yield from (rows_of(chunk.slice(at, _CHUNK_RECORDS)) for at in range(0, len(chunk), _CHUNK_RECORDS))
+                for start in range(0, len(chunk), _CHUNK_RECORDS):
+                    yield rows_of(chunk.slice(start, _CHUNK_RECORDS))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         for chunk in self._chunks():
-            yield from value_batches.batches_of(chunk) if isinstance(chunk, list) else [chunk]
+            if isinstance(chunk, list):
+                yield from value_batches.batches_of(chunk)
+            else:
+                yield chunk
 
-    def _chunks(self) -> Iterator[Any]:
+    def _chunks(self) -> Iterator[list[object] | pa.RecordBatch]:
         """Yield record batches, and non-empty lists of records. Records are copied, since formats may reuse them."""
-        records = list[Any]()
+        records: list[object] = []
         size = 0
         tables = (pa.RecordBatch, pa.Table)
         for item in self._items:
             if self._progress is not None:
                 self._progress()
             if isinstance(item, tables):
-                yield from [records] if records else ()
-                yield from item.to_batches() if isinstance(item, pa.Table) else [item]
+                if records:
+                    yield records
+                if isinstance(item, pa.Table):
+                    yield from item.to_batches()
+                else:
+                    yield item
                 records = []
                 size = 0
                 continue
@@ -642,7 +684,8 @@ class _YieldedRecords(RecordReader):
                 yield records
                 records = []
                 size = 0
-        yield from [records] if records else ()
+        if records:
+            yield records
 
 
 def _items_of(result: Any) -> Iterator[Any]:
@@ -652,18 +695,25 @@ def _items_of(result: Any) -> Iterator[Any]:
     elif isinstance(result, str | bytes | bytearray | Mapping) or type(result).__name__.endswith("DataFrame"):
         # Iteration would give characters, bytes, names or columns.
         raise TypeError(f"the format returned a {type(result).__name__}, expected records or an Arrow table")
-    elif not isinstance(returned := (yield from result), bool | None):
-        raise TypeError(f"the format's generator returned {returned!r:.100}: yield records instead of returning them")
+    else:
+        returned = yield from result
+        if not isinstance(returned, bool | None):
+            raise TypeError(
+                f"the format's generator returned {returned!r:.100}: yield records instead of returning them"
+            )
 
 
-def _size_of(record: Any) -> int:
+def _size_of(record: object) -> int:
     """Estimate the size of a record from its top-level fields."""
-    fields = getattr(record, "__dict__", record)
-    fields = fields.values() if type(fields) is dict else fields if isinstance(fields, tuple | list) else [record]
+    fields: Any = getattr(record, "__dict__", record)
+    if type(fields) is dict:
+        fields = fields.values()
+    elif not isinstance(fields, tuple | list):
+        fields = [record]
     return sum(len(field) if isinstance(field, str | bytes) else _field_size(field) for field in fields)
 
 
-def _field_size(field: Any) -> int:
+def _field_size(field: object) -> int:
     """Estimate a size without regard to spare capacity or caches, which differ between attempts."""
     if isinstance(field, list | tuple | dict | set | bytearray):
         return 32 * len(field)
@@ -690,7 +740,7 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
     return dicts_of(names, columns)
 
 
-def dicts_of(names: Sequence[str], columns: Sequence[Iterable[Any]]) -> list[dict[str, Any]]:
+def dicts_of(names: Sequence[str], columns: Sequence[Iterable[object]]) -> list[dict[str, Any]]:
     """Return one dict per row, given a column of values for each name."""
     if not columns:
         return []
@@ -700,19 +750,22 @@ def dicts_of(names: Sequence[str], columns: Sequence[Iterable[Any]]) -> list[dic
 @lru_cache(maxsize=64)
 def _dict_builder(width: int) -> Callable[..., list[dict[str, Any]]]:
     """Compile a dict display, which is twice as fast as dict(zip()). The names are arguments, never source code."""
-    keys, values = ("".join(f"{letter}{number}, " for number in range(width)) for letter in "kv")
+    names = "".join(f"k{number}, " for number in range(width))
+    values = "".join(f"v{number}, " for number in range(width))
     items = ", ".join(f"k{number}: v{number}" for number in range(width))
-    return cast(Callable[..., Any], eval(f"lambda rows, {keys}: [{{{items}}} for {values} in rows]", {}))
+    source = f"lambda rows, {names}: [{{{items}}} for {values} in rows]"
+    return cast(Callable[..., Any], eval(source, {}))
 
 
-def _repeated_name(fields: list[Any]) -> str:
+def _repeated_name(fields: list[pa.Field]) -> str:
     """Return the first duplicate field name at any depth, quoted, or ""."""
     names = set()
     for field in fields:
         if field.name in names:
             return repr(field.name)
         names.add(field.name)
-        if inner := _repeated_name([field.type.field(number) for number in range(field.type.num_fields)]):
+        children = [field.type.field(number) for number in range(field.type.num_fields)]
+        if inner := _repeated_name(children):
             return f"{inner} in {field.name!r}"
     return ""
 

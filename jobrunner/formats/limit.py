@@ -1,5 +1,7 @@
 """Reading only the first records of a split, for the run option `limit`."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from itertools import islice
 from typing import Any, cast
@@ -7,6 +9,7 @@ from typing import Any, cast
 import msgspec
 
 from jobrunner.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
+from jobrunner.formats.lazy import pa
 from jobrunner.formats.textual.lines import BatchReader, count_lines
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
@@ -35,7 +38,9 @@ class RecordBudget:
         reader = open_file_range(
             lenient, files, file_range, counters, lambda *bad: unread.append(bad), batches=batches, progress=progress
         )
-        context = ReadContext(skip_record=None if plan.bad_records == "fail" else skip_record)
+        context = ReadContext()
+        if plan.bad_records != "fail":
+            context = ReadContext(skip_record=skip_record)
         return _LimitedReader(reader, self, unread, context)
 
 
@@ -57,7 +62,7 @@ class _LimitedReader(RecordReader):
     def __iter__(self) -> Iterator[list[Any]]:
         return self._first(iter(self._reader))
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         return self._first(self._reader.batches())
 
     def blocks(self) -> Iterator[bytes]:
@@ -79,8 +84,14 @@ class _LimitedReader(RecordReader):
             if count >= budget.left:
                 kept = budget.left
                 budget.left = 0
-                self._report(self._reader.position(kept - 1) if self._unread else None)
-                yield _first_lines(chunk, kept) if isinstance(chunk, bytes) else chunk[:kept]
+                last = None
+                if self._unread:  # Finding a position is slow.
+                    last = self._reader.position(kept - 1)
+                self._report(last)
+                if isinstance(chunk, bytes):
+                    yield _first_lines(chunk, kept)
+                else:
+                    yield chunk[:kept]
                 return
             budget.left -= count
             self._report(None)
@@ -88,8 +99,10 @@ class _LimitedReader(RecordReader):
         self._report(None)
 
     def _report(self, last: RecordPosition | None) -> None:
+        """Report the bad records, except for those that are known to follow the record at `last`."""
         for position, text, reason in self._unread:
-            if last is None or not 0 <= last.offset < position.offset:
+            is_later = last is not None and 0 <= last.offset < position.offset
+            if not is_later:
                 self._context.bad_record(position.url, position.offset, text=text, reason=reason)
         self._unread.clear()
 

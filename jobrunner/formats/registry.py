@@ -104,10 +104,9 @@ def row_output(plan: OutputPlan) -> OutputPlan:
 def _resolve(key: str, value: object, kind: type) -> Any:
     if isinstance(value, kind):
         return value
+    name = options = ""
     if isinstance(value, str):
         name, _, options = value.partition(":")
-    else:
-        name, _, options = ("", "", "")
     found = None
     if name in BUILT_IN or (name and not options):
         found = _class_named(name)
@@ -122,14 +121,26 @@ def _resolve(key: str, value: object, kind: type) -> Any:
             ) from None
     if isinstance(value, type) and issubclass(value, kind):
         raise SpecError(f"{key}: found the class {value.__name__}, allowed: an instance, as in {value.__name__}()")
-    classes = {name: _built_in_class(name) for name in BUILT_IN}
-    names = [
-        f"{one.__name__}(...)" if any(field.required for field in msgspec.structs.fields(one)) else name
-        for name, one in classes.items()
-        if issubclass(one, kind)
-    ]
-    names += sorted({point.name for point in _entry_points()} - {*BUILT_IN, value if found else ""})
+    names = _built_in_choices(kind)
+    installed = {point.name for point in _entry_points()} - set(BUILT_IN)
+    if found:  # It is a format of the other kind.
+        installed.discard(str(value))
+    names += sorted(installed)
     raise SpecError(f"{key}: found {value!r}, allowed: {', '.join(names)}, or an instance of {kind.__name__}")
+
+
+def _built_in_choices(kind: type) -> list[str]:
+    """List the built-in formats of a kind as a user writes them: by name, or by class if options are required."""
+    choices = []
+    for name in BUILT_IN:
+        format = _built_in_class(name)
+        if not issubclass(format, kind):
+            continue
+        if any(field.required for field in msgspec.structs.fields(format)):
+            choices.append(f"{format.__name__}(...)")
+        else:
+            choices.append(name)
+    return choices
 
 
 def _with_options(key: str, format: Any, text: str) -> Any:
@@ -139,12 +150,16 @@ def _with_options(key: str, format: Any, text: str) -> Any:
     for item in re.split(r",(?=\w+=)", text):
         name, equals, value = item.partition("=")
         is_list = get_origin(types.get(name)) in (tuple, Sequence)
-        if not equals or name not in types or (name in options and not is_list):
+        is_repeated = name in options and not is_list
+        if not equals or name not in types or is_repeated:
             raise SpecError(f"{key}: found the option {item!r}, allowed: NAME=VALUE for {', '.join(types) or 'none'}")
-        if get_origin(types[name]) is Literal and value not in (choices := list(map(str, get_args(types[name])))):
-            raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
+        if get_origin(types[name]) is Literal:
+            choices = list(map(str, get_args(types[name])))
+            if value not in choices:
+                raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
         if is_list:
-            options[name] = [*options.get(name, ()), *re.split(r",(?![^(]*\))", value)]
+            items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
+            options.setdefault(name, []).extend(items)
         else:
             options[name] = value
     try:
@@ -155,7 +170,9 @@ def _with_options(key: str, format: Any, text: str) -> Any:
 
 def is_table(format: object) -> bool:
     """Return True for a Delta or Iceberg format or its name, without importing anything."""
-    return (format.partition(":")[0] if isinstance(format, str) else _NAMES.get(_path_of(format))) in TABLES
+    if isinstance(format, str):
+        return format.partition(":")[0] in TABLES
+    return _NAMES.get(_path_of(format)) in TABLES
 
 
 def _require(key: str, format: object, base: type, *methods: str) -> None:
@@ -236,10 +253,13 @@ def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:
     """Describe an output's format. It is recorded by name only if its name and options reproduce it."""
     if is_built_in(format):
         options = describe_format(format)
-        return FormatEntry(output, options.pop("type"), msgspec.json.encode(options, order="sorted").decode())
+        name = options.pop("type")
+        return FormatEntry(output, name, msgspec.json.encode(options, order="sorted").decode())
     for point in _entry_points():
-        is_match = point.module in sys.modules and getattr(sys.modules[point.module], point.attr, None) is type(format)
-        if is_match and point.name not in BUILT_IN and (text := _encode_options(format)):
+        if point.name in BUILT_IN or point.module not in sys.modules:
+            continue
+        registered = getattr(sys.modules[point.module], point.attr, None)
+        if registered is type(format) and (text := _encode_options(format)):
             return FormatEntry(output, point.name, text)
     return FormatEntry(output, _UNNAMED + _path_of(format))
 
@@ -281,12 +301,11 @@ def stored_format(entry: FormatEntry | None, part_name: str) -> OutputFormat:
         return output_format(load_format({**options, "type": entry.type}))
     if entry.type.startswith(_UNNAMED):
         found = None
+        fix = "pass it"
     else:
         found = _class_named(entry.type)
-    if found is None:
         fix = "install its package, or pass it"
-        if entry.type.startswith(_UNNAMED):
-            fix = "pass it"
+    if found is None:
         name = entry.type.removeprefix(_UNNAMED)
         raise SpecError(f"{part_name} has the custom format {name}: {fix} as open_output(url, format=...)")
     return output_format(found(**options))

@@ -6,7 +6,7 @@ A record belongs to the byte range in which it starts. A file whose size is not 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
@@ -31,6 +31,9 @@ from jobrunner.formats.textual.text import (
 )
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
 
 BLOCK_BYTES = 1 << 22
 _CELLS_BYTES = 1 << 18
@@ -81,7 +84,10 @@ class RecordsReader(RecordReader):
         key = self._key
         for data in self._blocks():
             records = [data[at : at + length] for at in range(0, len(data), length)]
-            yield [(record[:key], record[key:]) for record in records] if key else records
+            if key:
+                yield [(record[:key], record[key:]) for record in records]
+            else:
+                yield records
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty record batches with the columns `key` and `value`, or the single column `record`."""
@@ -101,23 +107,23 @@ class RecordsReader(RecordReader):
         """Yield blocks of whole records. Raises InputChanged, BadInput, OSError."""
         planned = self._range.file
         length = self._length
-        if planned.bytes % length:
-            raise BadInput(
-                f"{planned.url}: {planned.bytes} bytes is not a multiple of the record length {length}",
-                url=planned.url, offset=planned.bytes - planned.bytes % length,
-            )  # fmt: skip
-        start, end = (-(-offset // length) * length for offset in (self._range.start, self._range.end))
+        if excess := planned.bytes % length:
+            why = f"{planned.bytes} bytes is not a multiple of the record length {length}"
+            raise BadInput(f"{planned.url}: {why}", url=planned.url, offset=planned.bytes - excess)
+        start = -(-self._range.start // length) * length  # Rounded up to a record boundary.
+        end = -(-self._range.end // length) * length
         size = max(1, BLOCK_BYTES // length) * length
         self._stream.seek(start)
         for at in range(start, end, size):
             self._offset = at
-            data = self._stream.read(min(size, end - at))
-            if len(data) < min(size, end - at):
+            wanted = min(size, end - at)
+            data = self._stream.read(wanted)
+            if len(data) < wanted:
                 raise changed(planned.url, f"ends at {at + len(data)} of {planned.bytes} bytes")
             yield data
 
 
-def _fixed(cells: Any) -> pa.Array:
+def _fixed(cells: npt.NDArray[np.uint8]) -> pa.Array:
     """Convert a two-dimensional byte array to a binary column."""
     rows, width = cells.shape
     if width == 0:
@@ -149,11 +155,14 @@ class RecordsWriter(ChunkedWriter):
     def _write_chunk(self, forms: list[bytes]) -> None:
         self._file.write(b"".join(forms))
 
-    def write_columns(self, keys: Any, values: Any) -> bool:
-        parts = [_cells(column) for column in (keys, values)]
-        return all(part is not None for part in parts) and self.write_cells(*parts)
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
+        key_cells = _cells(keys)
+        value_cells = _cells(values)
+        if key_cells is None or value_cells is None:
+            return False
+        return self.write_cells(key_cells, value_cells)
 
-    def write_cells(self, keys: Any, values: Any) -> bool:
+    def write_cells(self, keys: npt.NDArray[np.uint8], values: npt.NDArray[np.uint8]) -> bool:
         width = keys.shape[1]
         if width + values.shape[1] != self._length:
             return False
@@ -166,7 +175,7 @@ class RecordsWriter(ChunkedWriter):
         return True
 
 
-def _cells(column: Any) -> Any:
+def _cells(column: pa.Array) -> npt.NDArray[np.uint8] | None:
     """View equal-length strings or bytes as a two-dimensional uint8 array. Return None for other columns."""
     if pa.types.is_null(column.type):
         return np.empty((len(column), 0), np.uint8)

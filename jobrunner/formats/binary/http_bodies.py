@@ -14,15 +14,8 @@ from jobrunner.formats.lazy import pa
 GZIP_MAGIC = b"\x1f\x8b\x08"
 _CHUNK_HEADER = re.compile(rb"[ \t]*([0-9a-fA-F]{1,16})[ \t]*(?:;[^\r\n]*)?\r?\n")
 _CUT_CHUNK_HEADER = re.compile(rb"[ \t]*[0-9a-fA-F]{0,16}[ \t]*(?:;[^\r\n]*)?\r?")
-_NO_CODING = (
-    "",
-    "identity",
-    "none",
-    "binary",
-    "8bit",
-    "utf-8",
-    "utf8",
-)  # Servers send these, and browsers ignore them.
+# Servers send these, and browsers ignore them.
+_NO_CODING = ("", "identity", "none", "binary", "8bit", "utf-8", "utf8")
 _READ_BYTES = 1 << 12  # Arrow discards what it has decompressed in a read that fails.
 
 
@@ -104,10 +97,16 @@ def _by_arrow(codec: str, body: bytes, size_max: int) -> Iterator[bytes]:
     try:
         yield from iter(partial(stream.read, _READ_BYTES), b"")
     except OSError as error:
-        raise (EOFError if "Truncated" in str(error) else ValueError)(str(error)) from error
+        if "Truncated" in str(error):
+            raise EOFError(str(error)) from error
+        raise ValueError(str(error)) from error
 
 
 _DECODERS: dict[str, Callable[[bytes, int], Iterator[bytes]]] = {
-    "chunked": _chunks, "gzip": _gzip, "x-gzip": _gzip, "deflate": _deflate, "br": partial(_by_arrow, "brotli"),
+    "chunked": _chunks,
+    "gzip": _gzip,
+    "x-gzip": _gzip,
+    "deflate": _deflate,
+    "br": partial(_by_arrow, "brotli"),
     "zstd": partial(_by_arrow, "zstd"),
-}  # fmt: skip
+}

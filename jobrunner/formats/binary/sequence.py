@@ -39,9 +39,14 @@ _MARK_BYTES = 16
 _RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
 _BLOCK_BYTES = 1 << 20  # Of the records in a block that is written, as in Hadoop.
 CODECS = {
-    "DefaultCodec": "deflate", "DeflateCodec": "deflate", "GzipCodec": "gzip", "BZip2Codec": "bz2",
-    "SnappyCodec": "snappy", "Lz4Codec": "lz4_hadoop", "ZStandardCodec": "zstd",
-}  # fmt: skip
+    "DefaultCodec": "deflate",
+    "DeflateCodec": "deflate",
+    "GzipCodec": "gzip",
+    "BZip2Codec": "bz2",
+    "SnappyCodec": "snappy",
+    "Lz4Codec": "lz4_hadoop",
+    "ZStandardCodec": "zstd",
+}
 
 
 class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_only=True, omit_defaults=True):
@@ -117,23 +122,17 @@ class SequenceReader(RecordReader):
         except (EOFError, ValueError, struct.error) as error:
             raise self._bad(f"corrupt or truncated: {error}") from error
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty record batches with the columns `key` and `value`."""
-        kinds = {
-            str: arrow.text_column,
-            int: pa.array,
-            float: pa.array,
-            bool: pa.array,
-            bytes: pa.array,
-            type(None): pa.array,
-        }
         for pairs in self:
-            columns = [[pair[i] for pair in pairs] for i in range(2)]
-            yield pa.record_batch([kinds[type(column[0])](column) for column in columns], ["key", "value"])
+            keys = _column([key for key, _ in pairs])
+            values = _column([value for _, value in pairs])
+            yield pa.record_batch([keys, values], ["key", "value"])
 
     def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
         header = read_header(file)
-        read_key, read_value = (self._reader(name) for name in (header.key, header.value))
+        read_key = self._reader(header.key)
+        read_value = self._reader(header.value)
         if self._range.start > 0 and not self._find_segment(file, header):
             return
         unpack = self._unpacker(header)
@@ -145,11 +144,12 @@ class SequenceReader(RecordReader):
         """Seek to the first segment that starts in the byte range. Return False if there is none."""
         start = max(self._range.start, header.end)
         segment = find_marker(file, _ESCAPE + header.mark, start=start, end=self._range.end)
-        if segment is not None:
-            self._segment = file.seek(segment)
-        return segment is not None
+        if segment is None:
+            return False
+        self._segment = file.seek(segment)
+        return True
 
-    def _reader(self, name: str) -> Callable[[bytes], Any]:
+    def _reader(self, name: str) -> Callable[[bytes], object]:
         if name not in WRITABLES:
             raise self._bad(f"holds {name}, allowed: {', '.join(WRITABLES)}")
         return WRITABLES[name]
@@ -161,7 +161,13 @@ class SequenceReader(RecordReader):
             raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(CODECS)}")
         kind = CODECS[header.codec]
         url = self.url
-        return lambda data: compression.DecompressedFile(io.BytesIO(data), url, kind).read() if data else b""
+
+        def unpack(data: bytes) -> bytes:
+            if not data:
+                return b""
+            return compression.DecompressedFile(io.BytesIO(data), url, kind).read()
+
+        return unpack
 
     def take(self, file: BinaryIO, size: int) -> bytes:
         """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
@@ -180,6 +186,13 @@ class SequenceReader(RecordReader):
     def _bad(self, why: str) -> BadInput:
         text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {why}"
         return BadInput(text, url=self.url, offset=self._segment)
+
+
+def _column(values: list[Any]) -> pa.Array:
+    """Convert the values of one Writable, which all have the same type."""
+    if type(values[0]) is str:
+        return arrow.text_column(values)
+    return pa.array(values)
 
 
 _Segments = Iterator[tuple[list[bytes], list[bytes]]]
@@ -228,9 +241,9 @@ def _blocks(
             return
         reader.begins(segment)
         count = _read_vint(file)
-        parts = [unpack(reader.take(file, _read_vint(file))) for _ in range(4)]
+        key_lengths, keys, value_lengths, values = [unpack(reader.take(file, _read_vint(file))) for _ in range(4)]
         if count:
-            yield _cut(parts[1], parts[0], count), _cut(parts[3], parts[2], count)
+            yield _cut(keys, key_lengths, count), _cut(values, value_lengths, count)
 
 
 def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:
@@ -258,8 +271,11 @@ def read_header(file: BinaryIO) -> SequenceHeader:
     key = _last_name(file)
     value = _last_name(file)
     packed, blocks = file.read(2)
-    codec = _last_name(file) if packed else ""
-    for _ in range(2 * _INT.unpack(file.read(_INT.size))[0]):  # Skip the metadata.
+    codec = ""
+    if packed:
+        codec = _last_name(file)
+    (metadata_pairs,) = _INT.unpack(file.read(_INT.size))
+    for _ in range(2 * metadata_pairs):
         file.read(_read_vint(file))
     mark = file.read(_MARK_BYTES)
     if len(mark) < _MARK_BYTES:
@@ -271,32 +287,36 @@ def _last_name(file: BinaryIO) -> str:
     return file.read(_read_vint(file)).decode().rpartition(".")[2]
 
 
-def _read_vint(file: Any) -> int:
+def _read_vint(file: BinaryIO) -> int:
     """Read a Hadoop variable-length integer: one byte, or a sign and length byte followed by the value."""
     head = file.read(1)
     if not head:
         raise EOFError("unexpected end of file in an integer")
-    first = head[0] - 256 if head[0] > 127 else head[0]
+    first = head[0]
+    if first > 127:  # Java's bytes are signed.
+        first -= 256
     if first >= -112:
-        return int(first)
-    negative = first < -120
-    number = int.from_bytes(file.read(-120 - first if negative else -112 - first), "big")
-    return ~number if negative else number
+        return first
+    if first < -120:
+        return ~int.from_bytes(file.read(-120 - first), "big")
+    return int.from_bytes(file.read(-112 - first), "big")
 
 
 def _text(data: bytes) -> str:
     """Decode a length-prefixed string."""
     first = data[0]
-    start = 1 if first < 128 else 1 + 256 - 112 - first
+    start = 1
+    if first >= 128:  # The length follows in further bytes, as in `_read_vint`.
+        start += 256 - 112 - first
     return data[start:].decode("utf-8", "surrogateescape")
 
 
-def _fixed(form: str) -> Callable[[bytes], Any]:
+def _fixed(form: str) -> Callable[[bytes], object]:
     unpack = struct.Struct(form).unpack
     return lambda data: unpack(data)[0]
 
 
-WRITABLES: dict[str, Callable[[bytes], Any]] = {
+WRITABLES: dict[str, Callable[[bytes], object]] = {
     "Text": _text,
     "BytesWritable": lambda data: data[_INT.size :],
     "IntWritable": _fixed(">i"),
@@ -334,12 +354,12 @@ def _class_of(column: pa.Field, wanted: str) -> str:
     if wanted and (wanted in fitting or kind == "null"):  # A part without pairs has no types.
         return wanted
     if wanted or not fitting:
-        fix = "convert it to text or bytes, or write Avro or Parquet"
-        if fitting:
-            fix = f"allowed: {', '.join(fitting)}"
         subject = "no Writable can"
         if wanted:
             subject = f"{wanted} cannot"
+        fix = "convert it to text or bytes, or write Avro or Parquet"
+        if fitting:
+            fix = f"allowed: {', '.join(fitting)}"
         raise BadOutput(f"SequenceFile: {subject} hold a {column.name} of type {kind}; {fix}")
     return fitting[0]
 
@@ -356,11 +376,10 @@ class _BlockWriter:
         rows = max(1, len(table) * _BLOCK_BYTES // max(1, table.nbytes))
         for start in range(0, len(table), rows):
             keys, values = map(_encode, table.slice(start, rows).columns, self._classes, table.column_names)
-            buffers = [
-                zlib.compress(b"".join(pieces))
-                for encoded in (keys, values)
-                for pieces in (map(_vint, map(len, encoded)), encoded)
-            ]
+            buffers = []
+            for encoded in (keys, values):
+                lengths = b"".join(map(_vint, map(len, encoded)))
+                buffers += [zlib.compress(lengths), zlib.compress(b"".join(encoded))]
             block = _vint(len(keys)) + b"".join(_vint(len(data)) + data for data in buffers)
             self._write_header(block)
             self._file.write(_ESCAPE + self._mark + block)
@@ -369,20 +388,23 @@ class _BlockWriter:
         self._write_header(b"")
 
     def _write_header(self, first_block: bytes) -> None:
-        if not self._mark:
-            self._mark = sync_marker(first_block)
-            key, value, codec = (
-                _encode_text(f"org.apache.hadoop.io.{name}") for name in (*self._classes, "compress.DefaultCodec")
-            )
-            self._file.write(MAGIC + key + value + bytes([True, True]) + codec + _INT.pack(0) + self._mark)
+        if self._mark:
+            return
+        self._mark = sync_marker(first_block)
+        names = (*self._classes, "compress.DefaultCodec")
+        key, value, codec = (_encode_text(f"org.apache.hadoop.io.{name}") for name in names)
+        flags = bytes([True, True])  # Compressed, and in blocks.
+        metadata_pairs = _INT.pack(0)
+        self._file.write(MAGIC + key + value + flags + codec + metadata_pairs + self._mark)
 
 
-def _encode(column: Any, name: str, what: str) -> list[bytes]:
+def _encode(column: pa.ChunkedArray, name: str, what: str) -> list[bytes]:
     """Serialize a column as the Writable `name`. `what` is "key" or "value". Raises BadOutput."""
     if column.null_count and name != "NullWritable":
         raise BadOutput(f"SequenceFile: a {what} is None, which a {name} cannot hold; yield a {what} in every pair")
+    _, encode = _ENCODERS[name]
     try:
-        return list(map(_ENCODERS[name][1], column.to_pylist()))
+        return list(map(encode, column.to_pylist()))
     except (struct.error, OverflowError) as error:
         raise BadOutput(f"SequenceFile: a {what} does not fit the class {name}: {error}") from error
 
@@ -391,9 +413,14 @@ def _vint(number: int) -> bytes:
     """Encode a Hadoop variable-length integer."""
     if -112 <= number <= 127:
         return bytes([number & 0xFF])
-    magnitude = ~number if number < 0 else number
+    if number < 0:
+        magnitude = ~number
+        base = -120
+    else:
+        magnitude = number
+        base = -112
     size = (magnitude.bit_length() + 7) // 8
-    return bytes([((-120 if number < 0 else -112) - size) & 0xFF]) + magnitude.to_bytes(size, "big")
+    return bytes([(base - size) & 0xFF]) + magnitude.to_bytes(size, "big")
 
 
 def _encode_text(text: str) -> bytes:

@@ -101,15 +101,16 @@ class WarcReader(RecordReader):
         self._url = byte_range.file.url
         self._context = byte_range.context
         self._parser = StatusAndHeadersParser([], verify=False)
-        self._offset, self._offsets = 0, list[int]()  # Of the current record, and of the records in the last list.
+        self._offset = 0  # Of the current record.
+        self._offsets: list[int] = []  # Of the records in the last list.
 
     def position(self, record: int) -> RecordPosition:
         return RecordPosition(self._url, self._offsets[record])
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield non-empty lists of records. Raises InputChanged, BadInput, BadCompression, OSError."""
-        records = list[Any]()
-        offsets = list[int]()
+        records: list[dict[str, Any]] = []
+        offsets: list[int] = []
         size = 0
         for record in self._records():
             records.append(record)
@@ -122,22 +123,34 @@ class WarcReader(RecordReader):
                 offsets = []
                 size = 0
         self._offsets = offsets
-        yield from [records] if records else ()
+        if records:
+            yield records
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         text = pa.string()
         headers = pa.map_(pa.string(), pa.string())
-        schema = pa.schema({
-            "type": text, "url": text, "headers": headers, "method": text, "status": pa.int64(),
-            "http_headers": headers, "payload": pa.binary(), "truncated": text,
-        })  # fmt: skip
+        columns = {
+            "type": text,
+            "url": text,
+            "headers": headers,
+            "method": text,
+            "status": pa.int64(),
+            "http_headers": headers,
+            "payload": pa.binary(),
+            "truncated": text,
+        }
+        schema = pa.schema(columns)
         return (pa.RecordBatch.from_pylist(records, schema) for records in self)
 
     def _records(self) -> Iterator[dict[str, Any]]:
         codec = detect_compression(self._file.read(HEAD_BYTES), self._url)
         self._file.seek(0)
+        if codec:
+            starts = self._compressed_starts(codec)
+        else:
+            starts = self._plain_starts()
         try:
-            for text, is_wanted in self._compressed_starts(codec) if codec else self._plain_starts():
+            for text, is_wanted in starts:
                 headers, block = self._read_record(text, is_wanted=is_wanted)
                 if self._context.progress:
                     self._context.progress()
@@ -157,7 +170,8 @@ class WarcReader(RecordReader):
     def _plain_starts(self) -> Iterator[tuple[BinaryIO, bool]]:
         """Yield the file at the start of each record up to the end of the range, and whether it is in the range."""
         step = max(1, self._range.file.bytes // _PLAIN_RANGES_MAX)
-        start, end = (-(-offset // step) * step for offset in (self._range.start, self._range.end))
+        start = -(-self._range.start // step) * step  # Rounded up to a multiple of the step.
+        end = -(-self._range.end // step) * step
         while start < end and _has_record(self._file) and self._file.tell() < end:
             self._offset = self._file.tell()
             yield self._file, self._offset >= start
@@ -166,18 +180,17 @@ class WarcReader(RecordReader):
         """Yield the decompressed text at the start of each record of the range."""
         file = self._file
         size = self._range.file.bytes
-        first: int | None = None if self._range.start else 0
-        stop: int | None = None
-        if codec == "gzip" and size != UNSIZED:
-            first = 0
-            if self._range.start:
-                first = _find_member(file, start=self._range.start, end=self._range.end)
-            if first is None:
-                stop = None
-            else:
-                stop = _find_member(file, start=self._range.end, end=size)
+        is_splittable = codec == "gzip" and size != UNSIZED
+        first: int | None = 0
+        if self._range.start:
+            if not is_splittable:  # The first range has all records.
+                return
+            first = _find_member(file, start=self._range.start, end=self._range.end)
         if first is None:
             return
+        stop = None  # The first member of the next range.
+        if is_splittable:
+            stop = _find_member(file, start=self._range.end, end=size)
         self._offset = file.seek(first)
         if codec == "gzip":
             raw = _Text(_gzip_blocks(file))
@@ -207,8 +220,11 @@ class WarcReader(RecordReader):
             raise ValueError("a record has no valid Content-Length")
         size = int(headers["content-length"])
         block = None
-        if is_wanted and (not self._options.types or headers.get("warc-type", "").lower() in self._options.types):
-            if size > (size_max := self._context.line_bytes_max):
+        if is_wanted and self._options.types:
+            is_wanted = headers.get("warc-type", "").lower() in self._options.types
+        if is_wanted:
+            size_max = self._context.line_bytes_max
+            if size > size_max:
                 raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {size_max}")
             block = text.read(size)
         elif text.seekable():
@@ -216,7 +232,8 @@ class WarcReader(RecordReader):
         else:
             while size and (data := text.read(min(size, _LIST_BYTES))):
                 size -= len(data)
-        if (line := text.readline(2)) not in _LINE_ENDS or text.readline(2) != line:
+        line_end = text.readline(2)
+        if line_end not in _LINE_ENDS or text.readline(2) != line_end:
             raise EOFError(f"a record does not end after its Content-Length of {headers['content-length']} bytes")
         return headers, block
 
@@ -224,15 +241,23 @@ class WarcReader(RecordReader):
         """Return the record that the map function receives. Raises ValueError for a bad record."""
         kind = headers.get("warc-type", "").lower()
         url = headers.get("warc-target-uri")
+        if url and url[0] + url[-1] == "<>":  # The grammar of WARC 1.0 has these brackets, and wget writes them.
+            url = url[1:-1]
         record: dict[str, Any] = {
-            "type": kind, "url": url[1:-1] if url and url[0] + url[-1] == "<>" else url, "headers": headers,
-            "method": None, "status": None, "http_headers": {}, "payload": block,
+            "type": kind,
+            "url": url,
+            "headers": headers,
+            "method": None,
+            "status": None,
+            "http_headers": {},
+            "payload": block,
             "truncated": headers.get("warc-truncated"),
-        }  # fmt: skip
+        }
         if "warc-segment-number" in headers and self._options.decode:
             raise ValueError("the record is a segment of a larger one; Warc(decode=False) returns the segments")
-        is_http = "application/http" in headers.get("content-type", "") or (record["url"] or "").startswith("http")
-        if is_http and block and (kind == "request" or (kind in ("response", "revisit") and block[:5] == b"HTTP/")):
+        is_http = "application/http" in headers.get("content-type", "") or (url or "").startswith("http")
+        is_response = kind in ("response", "revisit") and block[:5] == b"HTTP/"
+        if is_http and block and (kind == "request" or is_response):
             self._read_http(record)
         return record
 
@@ -243,7 +268,8 @@ class WarcReader(RecordReader):
         message = self._parser.parse(source)
         while message.get_statuscode().startswith("1") and block.startswith(b"HTTP/", source.tell()):
             message = self._parser.parse(source)  # The final response follows an interim one.
-        record["http_headers"], record["payload"] = _fields(message), source.read()
+        record["http_headers"] = _fields(message)
+        record["payload"] = source.read()
         if record["type"] == "request":
             record["method"] = message.protocol
         elif (status := message.get_statuscode()).isdecimal() and len(status) == 3:
@@ -271,11 +297,12 @@ def _fields(parsed: Any) -> dict[str, str]:
     fields: dict[str, str] = {}
     for name, value in parsed.headers:
         name = name.lower()
-        separator = "\n" if name == "set-cookie" else ", "
-        if name in fields:
-            fields[name] = f"{fields[name]}{separator}{value}"
-        else:
+        if name not in fields:
             fields[name] = value
+        elif name == "set-cookie":
+            fields[name] += f"\n{value}"
+        else:
+            fields[name] += f", {value}"
     return fields
 
 
@@ -355,6 +382,7 @@ class _Text(io.RawIOBase):
                 self.member_position = self._position
             self._left = memoryview(data)
         count = min(len(buffer), len(self._left))
-        buffer[:count], self._left = self._left[:count], self._left[count:]
+        buffer[:count] = self._left[:count]
+        self._left = self._left[count:]
         self._position += count
         return count

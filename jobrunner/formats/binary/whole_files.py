@@ -88,7 +88,7 @@ class File:
     def __hash__(self) -> int:
         return hash(self._planned)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return File, (self._planned,)
 
 
@@ -97,7 +97,8 @@ def _read_local(planned: InputFile) -> bytes | None:
     try:
         descriptor = os.open(planned.url, os.O_RDONLY)
         try:
-            data, status = os.read(descriptor, max(0, planned.bytes)), os.fstat(descriptor)
+            data = os.read(descriptor, max(0, planned.bytes))
+            status = os.fstat(descriptor)
         finally:
             os.close(descriptor)
     except OSError:
@@ -145,8 +146,9 @@ class _CheckedFile(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         with _storage_errors(self._planned):
             count: int = cast(Any, self._file).readinto(buffer)
-        self._is_checked &= not count
-        if not count:
+        if count:
+            self._is_checked = False
+        else:
             self._check()
         return count
 

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, time
 from itertools import accumulate, islice
-from typing import Any, BinaryIO, Literal
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 import msgspec
 
@@ -31,6 +31,7 @@ from jobrunner.formats.inputs import (
     ReadContext,
     RecordReader,
     dicts_of,
+    ignore_record,
     sample_of,
 )
 from jobrunner.formats.lazy import arrow, np, pa, pa_csv, pc, row_values, value_types
@@ -67,6 +68,9 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.partition_columns import file_column_types, file_columns
 from jobrunner.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    import _csv
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
@@ -122,14 +126,13 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
             ("quote", self.quote or "'"),
             ("escape", self.escape or "\\"),
         ):
-            if not (
-                isinstance(character, str) and len(character) == 1 and character.isascii() and character not in "\n\r"
-            ):
+            is_character = isinstance(character, str) and len(character) == 1
+            if not is_character or not character.isascii() or character in "\n\r":
                 raise SpecError(f"Csv: found {option} {character!r}, allowed: one ASCII character other than a newline")
-        if self.delimiter in (self.quote, self.escape) or (self.quote and self.quote == self.escape):
-            raise SpecError(
-                f"Csv: found {self.delimiter!r}, {self.quote!r} and {self.escape!r}, allowed: different ones"
-            )
+        special = [character for character in (self.delimiter, self.quote, self.escape) if character]
+        if len(set(special)) < len(special):
+            found = f"{self.delimiter!r}, {self.quote!r} and {self.escape!r}"
+            raise SpecError(f"Csv: found {found}, allowed: different ones")
         if isinstance(self.columns, str) or len(set(self.columns)) < len(self.columns):
             raise SpecError(f"Csv: found columns {self.columns!r}, allowed: different names")
         if self.ragged not in ("fail", "fill"):
@@ -137,7 +140,9 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
         check_column_types("Csv", self.types)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return (CsvBatchReader if byte_range.context.batches else CsvReader)(stream, byte_range, self)
+        if byte_range.context.batches:
+            return CsvBatchReader(stream, byte_range, self)
+        return CsvReader(stream, byte_range, self)
 
     @property
     def allows_splits(self) -> bool:
@@ -154,7 +159,10 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
 
     def count_line_ends(self, data: bytes, before: bytes) -> int:
         """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""
-        return data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n") - (before + data[:1] == b"\r\n")
+        count = data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
+        if before + data[:1] == b"\r\n":
+            count -= 1
+        return count
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return CsvWriter(stream, self.delimiter)
@@ -207,7 +215,7 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
     def dataset_format(self, types: list[Any]) -> Any:
         import pyarrow.dataset
 
-        parse = pa_csv.ParseOptions(delimiter=types[2] if len(types) > 2 else ",", newlines_in_values=True)
+        parse = pa_csv.ParseOptions(delimiter=_recorded_delimiter(types), newlines_in_values=True)
         return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
 
     def reading_hint(self, parts: str) -> str:
@@ -243,7 +251,7 @@ class _CsvReaderBase(LineReader):
     def position(self, record: int) -> RecordPosition:
         """Return the position of a row. This reparses the block, so use it only for error reports."""
         lines = _LINE.findall(self._data)
-        rows = csv.reader(io.StringIO(self._text.keep(self._data)[0], newline=""), **self._dialect())
+        rows = self._parse_block(self._data)
         keeps_blank = len(self._columns()) == 1
         begins = 0
         left = self._progress.skipped + record
@@ -258,6 +266,11 @@ class _CsvReaderBase(LineReader):
             pass
         return RecordPosition(self.url, self._offset + sum(map(len, lines[:begins])))
 
+    def _parse_block(self, data: bytes) -> _csv.Reader:
+        """Return a `csv` reader of a block. It neither rejects nor counts undecodable bytes."""
+        text, _ = self._text.keep(data)
+        return csv.reader(io.StringIO(text, newline=""), **self._dialect())
+
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
         self._started = start
@@ -265,7 +278,8 @@ class _CsvReaderBase(LineReader):
         self._has_torn_row = False
         self._progress = _Progress(is_header_due=start == 0 and self.options.has_header)
         held: list[bytes] = []
-        held_bytes = wanted = 0
+        held_bytes = 0
+        wanted = 0
         for data in super()._whole_lines(file, size, start, end):
             held.append(data)
             held_bytes += len(data)
@@ -276,7 +290,9 @@ class _CsvReaderBase(LineReader):
             self._progress.rest = 0
             yield data
             held_bytes = self._progress.rest
-            held = [data[-held_bytes:]] if held_bytes else []
+            held = []
+            if held_bytes:
+                held.append(data[-held_bytes:])
             wanted = 2 * held_bytes  # Doubling avoids reparsing a long row once per block.
             self._offset -= held_bytes
             if held_bytes > self._line_bytes_max:
@@ -287,19 +303,27 @@ class _CsvReaderBase(LineReader):
 
     def _discard(self, data: bytes) -> None:
         """Parse a block if its last row may be incomplete. The range that owns the block reports its bad records."""
-        options = self.options
-        is_simple = self._text.encoding == "utf-8" and not (options.escape and options.escape.encode() in data)
-        if is_simple and not self._progress.is_header_due and _is_clean(data, options):
+        is_simple = self._text.encoding == "utf-8" and not self._has_escapes(data)
+        if is_simple and not self._progress.is_header_due and _is_clean(data, self.options):
             return
-        reporting = self._counters, self.skip_record
-        self._counters = {}
-        self.skip_record = self.skip_record and (lambda *_: None)
 
-        def parse(block: bytes) -> Iterable[Any]:
+        def parse(block: bytes) -> Iterable[object]:
             return self._fields(self._decode_text(block))
 
-        deque(self._skip_bad_records(data, parse) if self.skip_record else parse(data), 0)
-        self._counters, self.skip_record = reporting
+        counters = self._counters
+        skip_record = self.skip_record
+        self._counters = {}
+        if skip_record is None:
+            parse(data)
+        else:
+            self.skip_record = ignore_record
+            deque(self._skip_bad_records(data, parse), maxlen=0)
+        self._counters = counters
+        self.skip_record = skip_record
+
+    def _has_escapes(self, data: bytes) -> bool:
+        escape = self.options.escape
+        return bool(escape) and escape.encode() in data
 
     def _columns(self) -> tuple[str, ...]:
         """Return the column names of the file.
@@ -362,13 +386,15 @@ class _CsvReaderBase(LineReader):
         progress.skipped = 0
         if self._has_torn_row and not self._lines_are_rows():
             raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
-        is_quoted = (options.quote and options.quote in text) or (options.escape and options.escape in text)
+        is_quoted = any(special in text for special in (options.quote, options.escape) if special)
         if is_quoted or (columns := _split_columns(text, options.delimiter, width)) is None:
             return list(zip(*self._rows(text), strict=True))
         if progress.is_header_due:
             progress.skipped = 1
             progress.is_header_due = False
-            return [column[1:] for column in columns] if len(columns[0]) > 1 else []
+            if len(columns[0]) == 1:
+                return []
+            return [column[1:] for column in columns]
         return columns
 
     def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
@@ -378,7 +404,9 @@ class _CsvReaderBase(LineReader):
         progress = self._progress
         if progress.is_header_due and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
-            progress.skipped = header + 1 if width == 1 else 1
+            progress.skipped = 1
+            if width == 1:  # Blank lines are rows too.
+                progress.skipped += header
             progress.is_header_due = False
             del rows[: header + 1]
         if not all(rows):
@@ -393,9 +421,12 @@ class _CsvReaderBase(LineReader):
     def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
         """Pad or trim a row to the number of columns, if `options.ragged` allows it."""
         if self.options.ragged == "fill" and not any(row[width:]):
-            return [*row[:width], *[None] * (width - len(row))]
-        help = f"; {_CUT}" if self._started else ""
-        raise self._bad_row(number, f"{len(row)} fields, expected {width}{help}")
+            padding = [None] * (width - len(row))
+            return [*row[:width], *padding]
+        why = f"{len(row)} fields, expected {width}"
+        if self._started:
+            why += f"; {_CUT}"
+        raise self._bad_row(number, why)
 
     def _split_rows(self, text: str) -> list[list[str]]:
         """Parse rows with `csv`, returning [] for a blank line. Sets `rest` if the last row is incomplete."""
@@ -413,14 +444,18 @@ class _CsvReaderBase(LineReader):
                 read = reader.line_num
         except csv.Error as error:
             if next(lines, None) is not None or "end of data" not in str(error):
-                help = "; if quotes are escaped, set Csv(escape=...)" if '\\"' in text else ""
-                refusal = self._bad_row if self._lines_are_rows() else self._no_row
-                raise refusal(self._count_records(rows), f"invalid CSV row: {error}{help}") from error
+                why = f"invalid CSV row: {error}"
+                if '\\"' in text:
+                    why += "; if quotes are escaped, set Csv(escape=...)"
+                if self._lines_are_rows():
+                    raise self._bad_row(self._count_records(rows), why) from error
+                raise self._no_row(self._count_records(rows), why) from error
             if self._is_last:
                 raise self._no_row(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
             rest = b"".join(_LINE.findall(self._data)[read:])
             self._progress.rest = len(rest)
-            if undecodable := self._text.keep(rest)[1]:  # They are counted again with the next block.
+            _, undecodable = self._text.keep(rest)
+            if undecodable:  # They are counted again with the next block.
                 UNDECODABLE.count(self._counters, shown_url(self.url), -undecodable)
         return rows
 
@@ -447,9 +482,11 @@ class _CsvReaderBase(LineReader):
             if {b"\r", b"\n"}.intersection(escaped.findall(data)):
                 return False
             data = escaped.sub(b"", data)
-        if quote and any(line.count(quote) % 2 for line in _LINE.findall(data)):
+        if not quote:
+            return True
+        if any(line.count(quote) % 2 for line in _LINE.findall(data)):
             return False
-        return not any(self._ends_in_quotes(line) for line in _LINE.findall(self._data) if quote and quote in line)
+        return not any(self._ends_in_quotes(line) for line in _LINE.findall(self._data) if quote in line)
 
     def _ends_in_quotes(self, line: bytes) -> bool:
         """Return True for a line such as `5","a`, whose first quote is literal because it does not start a field."""
@@ -461,7 +498,7 @@ class _CsvReaderBase(LineReader):
 
     def _record_ends(self, data: bytes) -> list[int]:
         ends = list(accumulate(map(len, _LINE.findall(data))))
-        rows = csv.reader(io.StringIO(self._text.keep(data)[0], newline=""), **self._dialect())
+        rows = self._parse_block(data)
         row_ends: list[int] = []
         try:
             for _ in rows:
@@ -475,7 +512,8 @@ class _CsvReaderBase(LineReader):
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
         if self._progress.is_header_due:  # If the header were skipped, the next row would replace it.
             raise error.as_fatal() from error
-        self._has_torn_row |= isinstance(error.__cause__, csv.Error)
+        if isinstance(error.__cause__, csv.Error):
+            self._has_torn_row = True
         super()._skip_record(data, error)
 
     def _no_row(self, number: int, why: str) -> BadInput:
@@ -487,18 +525,19 @@ class _CsvReaderBase(LineReader):
             self._progress.skipped = 1
         return self._bad(number, why)
 
-    def _typed(self, texts: Any, kind: str) -> Any:
+    def _typed(self, texts: pa.Array, kind: str) -> pa.Array:
         """Convert a string column to numbers. Empty strings become null. Raises ValueError."""
         trimmed = pc.ascii_trim_whitespace(texts)
         filled = pc.if_else(pc.equal(trimmed, ""), pa.scalar(None, pa.string()), trimmed)
         return filled.cast(pa.type_for_alias(kind))
 
-    def _typed_or_bad(self, texts: Any, name: str) -> Any:
+    def _typed_or_bad(self, texts: pa.Array, name: str) -> pa.Array:
         kind = self.options.types[name]
         try:
             return self._typed(texts, kind)
         except ValueError as error:
-            first, end = 0, len(texts)
+            first = 0
+            end = len(texts)
             while end - first > 1:  # Bisect to find the first invalid value.
                 middle = (first + end) // 2
                 try:
@@ -506,7 +545,8 @@ class _CsvReaderBase(LineReader):
                     first = middle
                 except ValueError:
                     end = middle
-            text = texts[first : first + 1].cast(pa.binary())[0].as_py().decode("utf-8", "surrogatepass")
+            data = texts[first : first + 1].cast(pa.binary())[0].as_py()
+            text = data.decode("utf-8", "surrogatepass")
             raise self._bad_row(first, f"column {name}: {text!r:.100} is not a valid {kind}") from error
 
 
@@ -532,18 +572,20 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         columns = self._by_arrow(data, names)
         if columns is None:
             columns = list(map(arrow.text_column, self._fields(data.decode("utf-8", "surrogatepass"))))
-        if columns:
-            typed = [
-                self._typed_or_bad(column, name) if name in self.options.types else column
-                for name, column in zip(names, columns, strict=True)
-            ]
-            yield pa.RecordBatch.from_arrays(typed, names=list(names))
+        if not columns:
+            return
+        typed = []
+        for name, column in zip(names, columns, strict=True):
+            if name in self.options.types:
+                column = self._typed_or_bad(column, name)
+            typed.append(column)
+        yield pa.RecordBatch.from_arrays(typed, names=list(names))
 
-    def _by_arrow(self, data: bytes, names: Sequence[str]) -> list[Any] | None:
+    def _by_arrow(self, data: bytes, names: Sequence[str]) -> list[pa.Array] | None:
         """Parse string columns with Arrow. Return None if Arrow might disagree with `csv`."""
         options = self.options
         progress = self._progress
-        if self._has_torn_row or (options.escape and options.escape.encode() in data) or not _is_clean(data, options):
+        if self._has_torn_row or self._has_escapes(data) or not _is_clean(data, options):
             return None
         if progress.is_header_due and data[:1] in (b"\n", b"\r"):
             return None
@@ -581,7 +623,9 @@ def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | N
     newlines = (len(marked) - len(text)) // 2
     fields = marked.split(delimiter)
     step = width + 1
-    if width < 2 or len(fields) != step * newlines + width or fields[width::step].count("\n") != newlines:
+    if width < 2 or len(fields) != step * newlines + width:
+        return None
+    if fields[width::step].count("\n") != newlines:
         return None
     return [fields[number::step] for number in range(width)]
 
@@ -593,13 +637,13 @@ def _check_typed_columns(files: Sequence[InputFile], options: Csv, context: Read
     found: dict[str, object] = {}
     untyped = msgspec.structs.replace(options, types={})
     for file in sample:
+        reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped)
         try:
-            names = CsvReader(
-                io.BytesIO(), ByteRange(file, 0, 0, context), untyped
-            )._columns()  # Opens the file itself.
+            names = reader._columns()  # Opens the file itself.
         except (OSError, TaskError):  # The task that reads the file reports this.
             return
-        found |= dict.fromkeys([*names, *file_columns(file)] if names else ())
+        if names:
+            found |= dict.fromkeys([*names, *file_columns(file)])
         if found.keys() >= options.types.keys():
             return
     if found:
@@ -625,11 +669,13 @@ def _is_clean(data: bytes, options: Csv) -> bool:
     opening = quotes[0::2]
     closing = quotes[1::2]
     ends = np.zeros(256, bool)
-    ends[[10, 13, ord(options.delimiter)]] = True
+    ends[[ord("\n"), ord("\r"), ord(options.delimiter)]] = True
     doubled = opening[1:] == closing[:-1] + 1
     opens = ends[codes[opening - 1]]
     closes = ends[codes[closing + 1]]
-    return bool(opens[0] and closes[-1] and (opens[1:] | doubled).all() and (closes[:-1] | doubled).all())
+    if not (opens[0] and closes[-1]):
+        return False
+    return bool((opens[1:] | doubled).all() and (closes[:-1] | doubled).all())
 
 
 # --- output ----------------------------------------------------------------------------------------------------------
@@ -706,12 +752,12 @@ class CsvRowWriter(RowWriter):
         for start in range(0, len(batch), _WRITTEN_ROWS):
             self._write(batch.slice(start, _WRITTEN_ROWS).columns)
 
-    def _write(self, columns: list[Any]) -> None:
+    def _write(self, columns: list[pa.Array]) -> None:
         nothing, end, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
         lines = pc.binary_join_element_wise(*(pc.coalesce(self._quoted(one), nothing) for one in columns), delimiter)
         write_lines(self._stream, pc.binary_join_element_wise(lines, nothing, end))
 
-    def _quoted(self, column: Any) -> Any:
+    def _quoted(self, column: pa.Array) -> pa.Array:
         special = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
         if not special.true_count:
             return column
@@ -736,10 +782,14 @@ def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[st
         if '"' not in line:
             yield [text or None for text in line.split(delimiter)]
             continue
-        fields = list[str | None]()
+        fields: list[str | None] = []
         position = 0
         while position <= len(line) and (found := field.match(line, position)):
-            fields.append(found[2] or None if found[1] is None else found[1].replace('""', '"'))
+            quoted, plain = found.groups()
+            if quoted is None:
+                fields.append(plain or None)
+            else:
+                fields.append(quoted.replace('""', '"'))
             position = found.end() + 1
         yield fields
 
@@ -750,13 +800,13 @@ class _Rows(list[str]):
     write = list.append
 
 
-def _fields(value: Any) -> list[str | None]:
+def _fields(value: object) -> list[str | None]:
     value = without_numpy(value)
     cells = map(without_numpy, value) if isinstance(value, tuple | list) else [value]
     return [cell if isinstance(cell, str) or cell is None else _field(cell) for cell in cells]
 
 
-def _field(value: Any) -> str:
+def _field(value: object) -> str:
     if isinstance(value, date | time):
         return value.isoformat()
     return format_text(value)
@@ -766,11 +816,18 @@ def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator
     """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
     make_key, width = _field_reader(types[0])
     make_value, _ = _field_reader(types[1])
-    delimiter = types[2] if len(types) > 2 else ","
+    delimiter = _recorded_delimiter(types)
     lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
     csv.field_size_limit(sys.maxsize)
     for row in csv.reader(lines, delimiter=delimiter, strict=True):
         yield make_key(row[:width]), make_value(row[width:])
+
+
+def _recorded_delimiter(types: Sequence[Any]) -> str:
+    """Return the delimiter of a part of pairs. Unless it is a comma, it follows the types of keys and values."""
+    if len(types) > 2:
+        return str(types[2])
+    return ","
 
 
 def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:

@@ -63,7 +63,9 @@ class JsonLines(PartitionedFormat, LineFormat, frozen=True):
         check_column_types("JsonLines", self.types)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return (JsonBatchReader if byte_range.context.batches else JsonReader)(stream, byte_range, self)
+        if byte_range.context.batches:
+            return JsonBatchReader(stream, byte_range, self)
+        return JsonReader(stream, byte_range, self)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return JsonWriter(stream)
@@ -128,14 +130,14 @@ class JsonReader(LineReader):
         lines = [line for line in self._lines(data) if line.strip(_BLANK)]
         return [self._value(number, line) for number, line in enumerate(lines)]
 
-    def _value(self, number: int, line: str) -> Any:
+    def _value(self, number: int, line: str) -> object:
         """Decode a line with the `json` module, which accepts the NaN and lone surrogates that it writes."""
         try:
             return json.loads(line)
         except (ValueError, RecursionError) as error:
             raise self._bad(number, str(error)) from error
 
-    def _typed(self, value: Any, kind: str, number: int, name: str) -> Any:
+    def _typed(self, value: object, kind: str, number: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
         if type(value) is list:
             return [self._typed(item, kind, number, name) for item in value]
@@ -158,7 +160,7 @@ def _decode_lines(data: bytes) -> list[Any]:
     """
     codes = np.frombuffer(data, np.uint8)
     ends = np.flatnonzero(codes[:-1] == ord("\n"))
-    lasts = ends - 1 - (codes[ends - 1] == ord("\r"))
+    lasts = ends - 1 - (codes[ends - 1] == ord("\r"))  # The last byte of each line, before \n or \r\n.
     if data.startswith(b"{") and (codes[lasts] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
         values = _decoder.decode_lines(data)
         if len(values) == len(ends) + 1:
@@ -199,14 +201,16 @@ class JsonWriter(NotingWriter):
         self._file.write(b"".join(forms))
 
 
-def _line(value: Any, shown: Any) -> bytes:
+def _line(value: object, shown: object) -> bytes:
     """Encode a value as a line. Raises BadOutput, whose message has `shown`."""
     try:
         return _encode(value).encode() + b"\n"
     except UnicodeEncodeError as error:
         raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
     except (TypeError, ValueError, RecursionError) as error:
-        reason = "JSON has no NaN or infinity; use None" if "Out of range float" in str(error) else error
+        reason = str(error)
+        if "Out of range float" in reason:
+            reason = "JSON has no NaN or infinity; use None"
         raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {reason}") from error
 
 

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from itertools import chain, pairwise
-from typing import Any, BinaryIO, ClassVar, cast
+from typing import Any, BinaryIO, ClassVar, TypeVar, cast
 
 import msgspec
 
@@ -58,6 +58,8 @@ SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives mo
 
 _BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
 
+T = TypeVar("T")
+
 
 class LineFormat(FileInputFormat):
     """Base class of the built-in line-based formats, which are structs with the field `encoding`."""
@@ -81,10 +83,14 @@ class LineFormat(FileInputFormat):
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         encoding = self.encoding or context.encoding
-        check_encoding("encoding" if self.encoding else "input.encoding", encoding)
+        if self.encoding:
+            check_encoding("encoding", encoding)
+        else:
+            check_encoding("input.encoding", encoding)
         archives = [f"{shown_url(file.url)} is an archive: {UNPACK}" for file in files if is_archive(file.url)]
         refuse_files(archives, self.description)
-        return FileInputFormat.check_files(msgspec.structs.replace(cast(Any, self), encoding=encoding), files, context)
+        with_encoding = msgspec.structs.replace(cast(Any, self), encoding=encoding)
+        return FileInputFormat.check_files(with_encoding, files, context)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         return {}
@@ -94,7 +100,7 @@ class LineFormat(FileInputFormat):
         return data.count(b"\n")
 
 
-def check_column_types(word: str, types: dict[str, Any]) -> None:
+def check_column_types(word: str, types: Mapping[str, object]) -> None:
     """Raise SpecError unless the `types` option of a format has only numeric types."""
     for name, kind in types.items():
         if kind not in ("int64", "float64"):
@@ -139,13 +145,13 @@ class LineReader(RecordReader):
         frozen._progress = copy(self._progress)
         return frozen
 
-    def _decode_blocks(self, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
+    def _decode_blocks(self, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
         """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
         if self.skip_record is None:
             return chain.from_iterable(map(decode, self._read_range()))
         return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_range())
 
-    def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[Any]]) -> Iterator[Any]:
+    def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
         """Decode a block, bisecting it to isolate and skip bad records.
 
         `position` remains valid for everything yielded.
@@ -163,7 +169,8 @@ class LineReader(RecordReader):
             if len(ends) < 2:
                 self._skip_record(data, error)
                 return
-            offset, middle = self._offset, ends[len(ends) // 2 - 1]
+            offset = self._offset
+            middle = ends[len(ends) // 2 - 1]
             for start, end in ((0, middle), (middle, len(data))):
                 self._data = data[start:end]
                 self._offset = offset + start
@@ -196,7 +203,8 @@ class LineReader(RecordReader):
     def _read_range(self) -> Iterator[bytes]:
         for data in self._whole_lines(*self._open()):
             self._data = data
-            side = self._side(self._offset + data.rfind(b"\n", 0, -1) + 1)  # The last line decides for CSV rows.
+            last_line = self._offset + data.rfind(b"\n", 0, -1) + 1
+            side = self._side(last_line)  # The last line decides for CSV rows.
             if side == _AFTER:
                 return
             if side == _INSIDE:
@@ -220,15 +228,14 @@ class LineReader(RecordReader):
         start = self._range.start
         end = self._range.end
         if self._range.file.ranges:
-            start, end = 0, size  # `_bounds` selects the lines.
+            start = 0  # `_bounds` selects the lines.
+            end = size
         if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
             self._text = TextFile(file)
             return file, size, start, end
-        known = start == 0 and size != UNSIZED
-        if known:
+        ahead_bytes = HEAD_BYTES
+        if start == 0 and size != UNSIZED:  # One read then serves the detection and the first block.
             ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
-        else:
-            ahead_bytes = HEAD_BYTES
         self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
         if self._text.foreign:
             raise BadInput(f"{shown_url(self.url)}: found {self._text.foreign}", url=self.url, offset=0)
@@ -249,15 +256,13 @@ class LineReader(RecordReader):
         while True:
             block += self._read_block(file, size - position - len(block), have=len(block))
             position += len(block)
-            if not block:
-                if position < size < ENDLESS:
-                    raise changed(self.url, f"ends at {position} of {size} bytes")
-                cut = 0
-            elif position >= end:  # The last line is the one that contains byte end - 1.
-                cut = block.find(b"\n", max(0, len(block) - (position - end) - 1)) + 1 or block.rfind(b"\n") + 1
+            if not block and position < size < ENDLESS:
+                raise changed(self.url, f"ends at {position} of {size} bytes")
+            cut = _end_of_lines(block, excess=position - end)
+            if cut == 0:
+                self._check_length(len(block), held_bytes)
             else:
-                cut = block.rfind(b"\n") + 1
-            self._check_length(block.find(b"\n") if cut else len(block), held_bytes)
+                self._check_length(block.find(b"\n"), held_bytes)
             if cut == 0 and block:
                 held.append(block)
                 held_bytes += len(block)
@@ -276,14 +281,19 @@ class LineReader(RecordReader):
 
     def _cut_at_bounds(self, data: bytes, offset: int) -> Iterator[bytes]:
         """Cut a block of complete lines at `offset`, so that all lines of a part start on the same `_side`."""
-        cuts = {data.find(b"\n", bound - offset - 1) + 1 for bound in self._bounds if 0 < bound - offset < len(data)}
-        return (data[start:end] for start, end in pairwise(sorted({0, *cuts, len(data)})))
+        cuts = {0, len(data)}
+        for bound in self._bounds:
+            if offset < bound < offset + len(data):
+                cuts.add(data.find(b"\n", bound - offset - 1) + 1)
+        return (data[start:end] for start, end in pairwise(sorted(cuts)))
 
     def _divide(self, data: bytes) -> Iterator[bytes]:
         """Divide a block of complete lines into the parts that are decoded at once."""
         start = 0
         while start < len(data):
-            end = data.find(b"\n", start + LIST_BYTES) + 1 or len(data)
+            end = data.find(b"\n", start + LIST_BYTES) + 1
+            if end == 0:
+                end = len(data)
             yield data[start:end]
             start = end
 
@@ -335,11 +345,8 @@ class LineReader(RecordReader):
             at += len(line) + 1
 
     def _refuse_long_line(self, offset: int) -> None:
-        limit = self._line_bytes_max
-        raise BadInput(
-            f"{self.url}: the line at byte {offset} is longer than input.line_bytes_max = {limit} bytes",
-            url=self.url, offset=offset,
-        )  # fmt: skip
+        why = f"the line at byte {offset} is longer than input.line_bytes_max = {self._line_bytes_max} bytes"
+        raise BadInput(f"{self.url}: {why}", url=self.url, offset=offset)
 
     def _decode(self, data: bytes) -> list[Any]:
         """Parse a block of complete lines into records."""
@@ -377,13 +384,27 @@ class LineReader(RecordReader):
         return text
 
 
+def _end_of_lines(block: bytes, *, excess: int) -> int:
+    """Return the length of the complete lines of a block that belong to a range, which may be 0.
+
+    `excess` is the number of bytes by which the block extends past the range, or negative if it ends earlier.
+    """
+    if excess >= 0:  # The last line is the one that contains the last byte of the range.
+        line_end = block.find(b"\n", max(0, len(block) - excess - 1))
+        if line_end >= 0:
+            return line_end + 1
+    return block.rfind(b"\n") + 1
+
+
 def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
     """Return the offsets in the decompressed text that correspond to a range of a split compressed file."""
     file = byte_range.file
     if not file.ranges:
         return 0, ENDLESS
-    start, end = (offset * file.text_bytes // file.bytes for offset in (byte_range.start, byte_range.end))
-    return start, end if byte_range.end < file.bytes else ENDLESS
+    start = byte_range.start * file.text_bytes // file.bytes
+    if byte_range.end >= file.bytes:  # `text_bytes` is only an estimate.
+        return start, ENDLESS
+    return start, byte_range.end * file.text_bytes // file.bytes
 
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
@@ -398,7 +419,6 @@ def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
 
 # The batch size is tuned for grouping words: the groups of a larger batch do not fit in the CPU cache, and smaller
 # batches share more groups, which then have to be merged.
-
 BATCH_BYTES = 1 << 22
 
 
@@ -449,11 +469,16 @@ def lines_column(data: bytes) -> pa.Array:
     if not data.endswith(b"\n"):
         ends = np.append(ends, len(data))
     cuts = np.empty(2 * len(ends) + 1, np.int32)  # Offsets of alternating lines and terminators.
-    cuts[0], cuts[1::2], cuts[2::2] = 0, ends, np.minimum(ends + 1, len(data))
+    cuts[0] = 0
+    cuts[1::2] = ends
+    cuts[2::2] = np.minimum(ends + 1, len(data))
     parts = pa.Array.from_buffers(pa.string(), 2 * len(ends), [None, pa.py_buffer(cuts), pa.py_buffer(data)])
     return parts.take(arrow.number_column(np.arange(0, 2 * len(ends), 2)))
 
 
 def count_lines(data: bytes) -> int:
     """Count the lines of non-empty text. The last line may be unterminated."""
-    return int(np.count_nonzero(np.frombuffer(data, np.uint8) == 10)) + (not data.endswith(b"\n"))
+    count = int(np.count_nonzero(np.frombuffer(data, np.uint8) == 10))
+    if not data.endswith(b"\n"):
+        count += 1
+    return count

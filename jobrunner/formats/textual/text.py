@@ -50,7 +50,8 @@ _SPECIAL = re.compile(r"[\t\n\r\\]")
 _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
 _ESCAPED = re.compile(r"\\([tnr\\])")
 _UNESCAPED = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
-_BYTES = [chr(i) if 32 <= i < 127 and i != 92 else "\\\\" if i == 92 else f"\\x{i:02x}" for i in range(256)]
+_BYTES = [chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}" for byte in range(256)]
+_BYTES[ord("\\")] = "\\\\"
 
 
 class _WholeLine(str):
@@ -73,7 +74,9 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     is_text = has_line_per_record = True
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return (BatchReader if byte_range.context.batches else LineReader)(stream, byte_range, self.encoding)
+        if byte_range.context.batches:
+            return BatchReader(stream, byte_range, self.encoding)
+        return LineReader(stream, byte_range, self.encoding)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return TextWriter(stream)
@@ -81,7 +84,9 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         if part.types == _WHOLE_LINES:
             return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
-        return _text_pairs(split_lines(part.blocks()), recorded_types(part) if part.types else ("str", "str"))
+        if part.types:
+            return _text_pairs(split_lines(part.blocks()), recorded_types(part))
+        return _text_pairs(split_lines(part.blocks()), ("str", "str"))
 
     def check_output_options(self) -> None:
         refuse_input_options(self)
@@ -171,11 +176,14 @@ class NotingTexts:
         return encode_schema(self._types)
 
 
-def write_lines(stream: BinaryIO, lines: Any) -> None:
+def write_lines(stream: BinaryIO, lines: pa.Array) -> None:
     """Write the concatenated values of a string column without nulls. Undecodable input bytes are restored."""
-    offsets = np.frombuffer(lines.buffers()[1], np.int32)[lines.offset :]
-    data = lines.buffers()[2][int(offsets[0]) : int(offsets[len(lines)])].to_pybytes()
-    stream.write(encode_text(data.decode("utf-8", "surrogatepass")) if b"\xed" in data else data)
+    _, offset_buffer, data_buffer = lines.buffers()
+    offsets = np.frombuffer(offset_buffer, np.int32)[lines.offset :]
+    data = data_buffer[int(offsets[0]) : int(offsets[len(lines)])].to_pybytes()
+    if b"\xed" in data:  # The first byte of an encoded surrogate.
+        data = encode_text(data.decode("utf-8", "surrogatepass"))
+    stream.write(data)
 
 
 def recorded_types(part: StoredPart) -> list[Any]:
@@ -217,19 +225,22 @@ class TextWriter(NotingWriter):
             if not keys.values:
                 return count
             parts = ["", "\t", "", "\n"] * len(keys.values)
-            parts[0::4], parts[2::4] = keys.texts(), values.texts()
+            parts[0::4] = keys.texts()
+            parts[2::4] = values.texts()
             self._file.write(encode_text("".join(parts)))
             self._notes.add(keys.values, values.values)
             count += len(keys.values)
 
-    def write_columns(self, keys: Any, values: Any) -> bool:
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
             return False
         nothing, tab, end = (arrow.text_scalar(text) for text in ("", "\t", "\n"))
         ends = pc.binary_join_element_wise(values.cast(pa.string()), nothing, end)
         lines = pc.binary_join_element_wise(keys, ends, tab)
-        data = lines.buffers()[2].to_pybytes()[: lines.view(pa.binary()).total_values_length]
-        if data.count(b"\t") != len(keys) or data.count(b"\n") != len(keys) or b"\r" in data or b"\\" in data:
+        size = lines.view(pa.binary()).total_values_length
+        data = lines.buffers()[2].to_pybytes()[:size]
+        has_extra_separators = data.count(b"\t") != len(keys) or data.count(b"\n") != len(keys)
+        if has_extra_separators or b"\r" in data or b"\\" in data:  # A key needs escaping.
             return False
         self._file.write(data)
         self._notes.add_types("str", "int", has_blank=data.startswith(b"\t") or b"\n\t" in data)
@@ -247,7 +258,10 @@ class LinesWriter(ChunkedWriter):
         return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader mistakes the lines for pairs.
 
     def _form(self, key: Any, value: Any) -> bytes:
-        line = as_bytes(key) + (b"" if key is None or value is None else self._separator) + as_bytes(value)
+        if key is None or value is None:
+            line = as_bytes(key) + as_bytes(value)
+        else:
+            line = as_bytes(key) + self._separator + as_bytes(value)
         if b"\n" in line:
             if value is WHOLE_LINE:
                 raise BadOutput(f"{key!r:.200} contains a newline, but must be one line: split it, or write JSON")
@@ -258,16 +272,18 @@ class LinesWriter(ChunkedWriter):
     def _write_chunk(self, forms: list[bytes]) -> None:
         self._file.write(b"\n".join([*forms, b""]))
 
-    def write_columns(self, keys: Any, values: Any) -> bool:
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         columns = [as_binary(column) for column in (keys, values) if not pa.types.is_null(column.type)]
         if None in columns or not columns:
             return False
         empty = arrow.binary_scalar(b"", pa.large_binary())
         end = arrow.binary_scalar(b"\n", pa.large_binary())
-        parts = [column.cast(pa.large_binary()) for column in columns]
-        parts[1:1] = [arrow.binary_scalar(self._separator, pa.large_binary())] * (len(parts) - 1)
+        parts = [column.cast(pa.large_binary()) for column in columns if column is not None]
+        if len(parts) == 2:
+            parts.insert(1, arrow.binary_scalar(self._separator, pa.large_binary()))
         lines = pc.binary_join_element_wise(*parts, end, empty)
-        data = memoryview(lines.buffers()[2])[: int(pc.sum(pc.binary_length(lines)).as_py())]
+        size = int(pc.sum(pc.binary_length(lines)).as_py())
+        data = memoryview(lines.buffers()[2])[:size]
         if np.count_nonzero(np.frombuffer(data, np.uint8) == 10) != len(keys):
             return False  # A value contains a newline. The fallback to pairs reports which one.
         self._file.write(data)
@@ -289,7 +305,7 @@ class _TextColumn:
         self.values: list[Any] = []
         self._texts: dict[int, str] = {}  # By index in `values`.
 
-    def capture(self, value: Any) -> Any:
+    def capture(self, value: object) -> object:
         """Format the next value now, since user code may modify it, and return what to append. Raises BadOutput."""
         self._texts[len(self.values)] = _FORMATTERS.get(type(value), format_text)(value)
         return object_reuse.copy_container(value)
@@ -304,10 +320,12 @@ class _TextColumn:
         if texts:
             return [texts[row] if row in texts else format_text(value) for row, value in enumerate(values)]
         kind, *others = set(map(type, values))
-        if kind is str and not others and not any(map("".join(values).__contains__, _ESCAPES)):
+        if others:
+            return list(map(format_text, values))
+        if kind is str and not any(map("".join(values).__contains__, _ESCAPES)):
             return values
         try:
-            return list(map(format_text if others else _FORMATTERS.get(kind, format_text), values))
+            return list(map(_FORMATTERS.get(kind, format_text), values))
         except ValueError:  # An integer with too many digits for `repr`.
             return list(map(format_text, values))
 
@@ -333,16 +351,18 @@ def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
     return keys, values
 
 
-def as_bytes(value: Any) -> bytes:
+def as_bytes(value: object) -> bytes:
     """Return a key or value as bytes, without escaping strings."""
     if isinstance(value, bytes):
         return value
     if value is None:
         return b""
-    return encode_text(value if isinstance(value, str) else format_text(value))
+    if isinstance(value, str):
+        return encode_text(value)
+    return encode_text(format_text(value))
 
 
-def as_binary(column: Any) -> Any:
+def as_binary(column: pa.Array) -> pa.Array | None:
     """Cast a string or binary column to binary. Return None for other columns."""
     if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
         return column.cast(pa.binary())
@@ -364,7 +384,7 @@ def _encode_character(character: str) -> bytes:
         return character.encode("ascii", "backslashreplace")
 
 
-def format_text(value: Any) -> str:
+def format_text(value: object) -> str:
     """Return a key or value as text. Raises BadOutput."""
     if isinstance(value, str):
         if _SPECIAL.search(value):
@@ -423,7 +443,7 @@ def _decimal_text(value: int) -> str:
             sys.set_int_max_str_digits(limit)
 
 
-def _json(value: Any) -> str:
+def _json(value: object) -> str:
     try:
         return _encode_json(value)
     except (TypeError, ValueError, RecursionError) as error:
@@ -452,7 +472,7 @@ def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
 
     That encoder is undocumented, so `json.dumps` takes over after any error.
     """
-    ancestors: dict[int, Any] = {}  # For the detection of cycles.
+    ancestors: dict[int, object] = {}  # For the detection of cycles.
     encode: Any = None
     with suppress(AttributeError, TypeError):
         make = cast(Any, json.encoder).c_make_encoder
@@ -471,5 +491,11 @@ def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
 
 _encode_json = json_encoder(allow_nan=True)
 _FORMATTERS: dict[type, Callable[[Any], str]] = {  # What `format_text` would select for these exact types.
-    int: repr, float: repr, tuple: _json, list: _json, dict: _json, date: _json, datetime: _json,
-}  # fmt: skip
+    int: repr,
+    float: repr,
+    tuple: _json,
+    list: _json,
+    dict: _json,
+    date: _json,
+    datetime: _json,
+}
