@@ -1,8 +1,8 @@
 """Job planning. The client runs the planner once, before it submits the job.
 
-    JobSpec ─┐
-    Listing ─┼─► build.py ─► JobPlan (plan.py; a blob for workers) and SubmitJob (for the masters)
-    Settings ┘
+    files ─► splits.py ─► Division ─┐
+                           JobSpec ─┼─► build.py ─► JobPlan (plan.py; for workers) and SubmitJob (for the masters)
+                          Settings ─┘
 
     one step        map ─► reduce ─► output
     several steps   1-map ─► 1-reduce ─► 2-map ─► 2-reduce ─► output

@@ -1,9 +1,8 @@
-"""Construction of the JobPlan and SubmitJob, including input splits and their locations."""
+"""Construction of the JobPlan and SubmitJob, including the locations of the splits."""
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +15,7 @@ from jobrunner.formats.registry import input_format, manifest_entry, output_form
 from jobrunner.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.ids import Hash, JobId, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
+from jobrunner.planner.splits import Division, Split
 from jobrunner.protocol.client import (
     Edge,
     EdgeKind,
@@ -39,168 +39,11 @@ from jobrunner.spec.plan_values import (
     OutputTarget,
     ShufflePlan,
 )
-from jobrunner.spec.settings import InputSection, LimitsSection, Settings
+from jobrunner.spec.settings import LimitsSection, Settings
 from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
     from jobrunner.storage.blobs import Spools
-    from jobrunner.storage.listing import Listing
-
-SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
-_SLACK_SHARE = 8  # `spread_splits` keeps a file whole if the split then misses its size by at most 1/8.
-
-
-def plan_splits(
-    sizes: Sequence[int],
-    *,
-    split_bytes: int,
-    files_max: int,
-    uncut: Container[int] = frozenset(),
-    ranges: Sequence[int] = (),
-) -> Splits:
-    """Plan the input splits for files of the given sizes in bytes.
-
-    Each byte belongs to exactly one byte range, and ranges are in file order. Files whose index is in `uncut` are not
-    split. Where `ranges` is nonzero, it overrides the other limits with the number of equal ranges of a file.
-
-    An empty file produces no range. Completely empty input produces one empty split, so that such a job needs no
-    special handling.
-    """
-    assert split_bytes >= 1 and files_max >= 1
-    file_ranges = _file_ranges(sizes, split_bytes, uncut, ranges or [0] * len(sizes))
-    return Splits.pack(_splits(file_ranges, split_bytes, files_max))
-
-
-def spread_splits(
-    files: Mapping[int, InputFile], tasks: int, *, files_max: int, uncut: Container[int], are_records: bool = False
-) -> Iterator[list[FileRange]]:
-    """Yield about `tasks` splits of similar size for the files with these indices, or fewer if they cannot be cut.
-
-    If the files `are_records`, none is cut, empty ones count, and their number weighs as much as their size.
-    """
-    per_file = 0
-    if are_records:
-        per_file = sum(abs(file.bytes) for file in files.values()) // max(1, len(files)) + 1
-    pieces = [piece for number, file in files.items() if file.bytes or are_records for piece in _pieces(number, file)]
-    if are_records:
-        cuttable = set()
-    else:
-        cuttable = {n for n, file in files.items() if n not in uncut and not file.ranges}
-    left = sum(piece.length + per_file for piece in pieces)  # Includes `split`.
-    split = list[FileRange]()
-    filled = 0
-    for done, whole in enumerate(pieces):
-        piece = whole
-        while True:
-            target = -(-left // tasks)
-            room = target - filled
-            slack = target // _SLACK_SHARE
-            if piece.file in cuttable:
-                is_full = room <= slack
-            else:
-                is_full = 2 * room < piece.length + per_file or (not cuttable and len(pieces) - done < tasks)
-            if split and ((is_full and tasks > 1) or piece.start or len(split) >= files_max):
-                yield split
-                split = []
-                left = left - filled
-                filled = 0
-                tasks = max(1, tasks - 1)
-            elif piece.file in cuttable and piece.length > room + slack:
-                split.append(FileRange(piece.file, piece.start, room))
-                piece = FileRange(piece.file, piece.start + room, piece.length - room)
-                filled = target
-            else:
-                break
-        split.append(piece)
-        filled += piece.length + per_file
-    yield from [split] if split else ()
-
-
-def _pieces(number: int, file: InputFile) -> list[FileRange]:
-    """Return a file as one range, or as the ranges of a compressed file that several tasks read."""
-    size = abs(file.bytes)
-    if file.ranges:
-        return list(_equal_ranges(number, size, file.ranges))
-    return [FileRange(number, 0, size)]
-
-
-def _plan_stage_splits(
-    spec: JobSpec, files: Sequence[InputFile], settings: Settings, uncut: Container[int]
-) -> tuple[Splits, dict[str, int], dict[int, int]]:
-    """Return the job's splits, how many of them each stage without parents reads, and the record limits of splits.
-
-    `files` are sorted by input.
-    """
-    roots = [node for node in spec.stages if not node.parents]
-    splits = list[list[FileRange]]()
-    counts = dict[str, int]()
-    limits = dict[int, int]()
-    for node, end in zip(roots, [*(node.first_source for node in roots[1:]), len(spec.sources)], strict=True):
-        first = len(splits)
-        for source in range(node.first_source, end):
-            own = [split for split in source_splits(spec, source, files, settings.input, uncut) if split]
-            if spec.first_splits and own:
-                count, records = spec.first_splits[source]
-                own = own[:count]
-                limits[len(splits) + count - 1] = records
-            splits += own
-        splits += [] if len(splits) > first else [[]]
-        counts[node.name] = len(splits) - first
-    return Splits.pack(splits), counts, limits
-
-
-def source_splits(
-    spec: JobSpec, source: int, files: Sequence[InputFile], section: InputSection, uncut: Container[int]
-) -> Iterable[list[FileRange]]:
-    """Return the splits of one input, in order."""
-    own = {number: file for number, file in enumerate(files) if file.source == source}
-    if any(file.split is not None for file in own.values()):
-        return [[FileRange(number, 0, 1)] for number in own]
-    if any(file.starts for file in own.values()):
-        ends = {number: pairwise((*file.starts, abs(file.bytes))) for number, file in own.items()}
-        return [[FileRange(number, start, end - start)] for number in own for start, end in ends[number]]
-    if spec.map_tasks and (tasks := spec.map_tasks[source]):
-        are_records = input_format(spec.sources[source].format).one_record_per_file
-        return spread_splits(own, tasks, files_max=section.split_files_max, uncut=uncut, are_records=are_records)
-    sizes = [abs(file.bytes) if file.source == source else 0 for file in files]  # An unknown size counts as 1 byte.
-    ranges = [file.ranges for file in files]
-    files_max = section.split_files_max
-    return plan_splits(sizes, split_bytes=section.split_bytes, files_max=files_max, uncut=uncut, ranges=ranges)
-
-
-def _splits(ranges: Iterable[FileRange], split_bytes: int, files_max: int) -> Iterator[list[FileRange]]:
-    split: list[FileRange] = []
-    filled = 0
-    for file_range in ranges:
-        full = filled + file_range.length > split_bytes or len(split) >= files_max
-        if split and (full or file_range.start):
-            yield split
-            split = []
-            filled = 0
-        split.append(file_range)
-        filled += file_range.length
-    yield split
-
-
-def _file_ranges(
-    sizes: Sequence[int], split_bytes: int, uncut: Container[int], ranges: Sequence[int]
-) -> Iterator[FileRange]:
-    for file, (size, count) in enumerate(zip(sizes, ranges, strict=True)):
-        if count:
-            yield from _equal_ranges(file, size, count)
-            continue
-        start = 0
-        while (size - start) * 10 > split_bytes * SLOP_TENTHS and file not in uncut:
-            yield FileRange(file, start, split_bytes)
-            start += split_bytes
-        if size > start:
-            yield FileRange(file, start, size - start)
-
-
-def _equal_ranges(file: int, size: int, count: int) -> Iterator[FileRange]:
-    ends = sorted({size * number // count for number in range(count + 1)})
-    return (FileRange(file, start, end - start) for start, end in pairwise(ends))
-
 
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
@@ -227,7 +70,7 @@ class BuiltJob(msgspec.Struct, frozen=True):
 
 def build_job(
     spec: JobSpec,
-    listing: "Listing",
+    division: Division,
     settings: Settings,
     *,
     code: bytes,
@@ -237,7 +80,6 @@ def build_job(
     user: str,
     cuts: list[bytes] | None = None,
     slots: int = 0,
-    uncut: Container[int] = frozenset(),
     shown_params: dict[str, str] | None = None,
     command: str = "",
     shown_sources: tuple[str, ...] = (),
@@ -249,7 +91,7 @@ def build_job(
     """Build the plan, the blobs and the command that submits the job.
 
     `code` is the compressed code bundle. `cuts` are the encoded boundary keys for range partitioning, or None for hash
-    partitioning. `slots` is the cluster's slot count, or 0 if unknown. `uncut` holds the indexes of unsplittable files.
+    partitioning. `slots` is the cluster's slot count, or 0 if unknown.
     `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
     `revise` may change the plan before it is encoded.
 
@@ -257,13 +99,12 @@ def build_job(
     """
     plan = build_plan(
         spec,
-        listing,
+        division,
         settings,
         code=blob_hash(code),
         target=target,
         hash_version=hash_version,
         cuts=cuts,
-        uncut=uncut,
         brings_files=brings_files,
     )
     plan = revise(msgspec.structs.replace(_with_blobs(plan, spools), seeds=seeds))
@@ -351,22 +192,21 @@ def _speculative_max(settings: Settings, tasks: int) -> int:
 
 def build_plan(
     spec: JobSpec,
-    listing: "Listing",
+    division: Division,
     settings: Settings,
     *,
     code: Hash,
     target: OutputTarget,
     hash_version: int,
     cuts: list[bytes] | None = None,
-    uncut: Container[int] = frozenset(),
     brings_files: bool = False,
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
-    files = listing.files
+    files = division.files
     compression = settings.output.compression
-    splits, split_counts, split_limits = _plan_stage_splits(spec, files, settings, uncut)
+    splits, split_counts, split_limits = _stage_splits(spec, division)
     tasks_max = settings.limits.tasks_max
-    if len(splits) > tasks_max and sum(spec.map_tasks) > tasks_max:
+    if len(splits) > tasks_max and division.wanted_tasks > tasks_max:
         raise SpecError(f"mappers: found {len(splits)} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
     if len(splits) > tasks_max:
         raise SpecError(
@@ -419,6 +259,25 @@ def build_plan(
         output_settings=settings.output,
         storage=settings.storage,
     )
+
+
+def _stage_splits(spec: JobSpec, division: Division) -> tuple[Splits, dict[str, int], dict[int, int]]:
+    """Return the job's splits, how many of them each stage without parents reads, and the record limits of splits."""
+    roots = [node for node in spec.stages if not node.parents]
+    ends = [*(node.first_source for node in roots[1:]), len(spec.sources)]
+    splits = list[Split]()
+    counts = dict[str, int]()
+    limits = dict[int, int]()
+    for node, end in zip(roots, ends, strict=True):
+        first = len(splits)
+        for source in range(node.first_source, end):
+            splits += division.splits[source]
+            if division.last_records and division.splits[source]:
+                limits[len(splits) - 1] = division.last_records[source]
+        if len(splits) == first:  # With one empty split, a stage without input needs no special handling.
+            splits.append([])
+        counts[node.name] = len(splits) - first
+    return Splits.pack(splits), counts, limits
 
 
 def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:

@@ -72,9 +72,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     stages: Annotated[tuple[StageNode, ...], Meta(min_length=1)]  # In topological order.
     input_format: PlannedFormat = "text"
     more_inputs: tuple[InputSpec, ...] = ()  # Read after `inputs`.
-    map_tasks: tuple[int, ...] = ()  # For each input of files. With 0 or none, `input.split_bytes` decides.
     limit: int = 0  # Records to read of each input. 0: all.
-    first_splits: tuple[tuple[int, int], ...] = ()  # With a limit, for each input: splits, and records of the last one.
     on_error: Literal["fail", "skip", "keep"] = "fail"  # Policy for records on which the map function raises.
     output_format: PlannedFormat = "text"
     named_outputs: dict[str, PlannedFormat] = {}  # The outputs that functions write with `named_output`.

@@ -2,7 +2,6 @@
 
 prepare                       validate, list the input, plan, upload, submit
 input_check, input_sampler    check the input files; sample them for TotalOrder()
-map_tasks                     the number of map tasks of each input
 pipes, trial                  input that can be read only once; the option `limit`
 leftovers                     clean up after killed runs
 exclusive                     one thread at a time plans a job or runs it inline

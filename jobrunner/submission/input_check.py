@@ -10,7 +10,7 @@ import os
 import re
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
@@ -25,72 +25,49 @@ from jobrunner.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.formats.encoding import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
 from jobrunner.formats.registry import is_built_in
-from jobrunner.formats.textual.lines import LineFormat
 from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import Spools
 from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_exactly, stat_input
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
 from jobrunner.storage.partition_columns import partition_types
-from jobrunner.storage.urls import compression_of, is_http, is_local, shown_url
+from jobrunner.storage.urls import is_http, is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
 _PACKAGE = os.path.dirname(os.path.dirname(__file__)) + os.sep
-_RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
-# A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
-# it is compressed, since repetitive text such as a log shrinks a lot.
-_RATIO_MAX = 16
-_NAMED_RATIO_MAX = 4_096
 
 
-def check_files(files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
-    """Reject files that do not match their format, and return the indices of unsplittable files.
+class StoredFiles:
+    """The `planner.splits.FileProbe` that reads the files."""
 
-    Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
-    """
-    if not isinstance(format, FileInputFormat) or format.one_record_per_file:
-        return set(range(len(files)))
-    # Without range requests, each split would download the whole file.
-    whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
-    with _errors_of(format):
-        return whole | format.check_files(files, context)
+    def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+        """Reject files that do not match their format, and return the positions of unsplittable files.
 
+        Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
+        """
+        if not isinstance(format, FileInputFormat) or format.one_record_per_file:
+            return set(range(len(files)))
+        # Without range requests, each split would download the whole file.
+        whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
+        with _errors_of(format):
+            return whole | format.check_files(files, context)
 
-def split_compressed(
-    files: Sequence[InputFile], formats: Sequence[InputFormat | None], split_bytes: int, slots: Callable[[], int]
-) -> tuple[InputFile, ...]:
-    """Return the files, with `ranges` set for compressed text files that would otherwise leave slots idle.
+    def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
+        return format.split_starts(file, context)
 
-    Each task decompresses the text before its range too. If all start at once, none takes longer than a single task
-    would, so a file gets no more ranges than its share of the slots. The files of a source whose format is None stay
-    whole.
-    """
-    total = sum(max(0, file.bytes) for file in files)
-    result = list(files)
-    allowed = [isinstance(one, LineFormat) and is_built_in(one) and one.allows_splits for one in formats]
-    for number, file in enumerate(files):
-        if compression_of(file.url):
-            ratio_max = _NAMED_RATIO_MAX
-        else:
-            ratio_max = _RATIO_MAX
-        if not allowed[file.source] or file.bytes * ratio_max < split_bytes:
-            continue
-        share = int(slots() * file.bytes / total + 0.25)
-        if share < 2 or is_file_server(file.url) or not has_ranges(file.url):
-            continue
+    def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
+        if is_file_server(file.url) or not has_ranges(file.url):
+            return None
         try:
             with open_input(file.url) as stream:
                 codec = detect_compression(read_exactly(stream, HEAD_BYTES), file.url)
+                if codec not in codecs:
+                    return None
                 stream.seek(0)
-                text_bytes = 0
-                if codec in _RANGES_MAX:
-                    text_bytes = estimate_text_bytes(stream, file.bytes, codec)
+                return codec, estimate_text_bytes(stream, file.bytes, codec)
         except Exception:  # Each store has its own exceptions. Workers may have permissions that this client lacks.
-            continue
-        if (ranges := min(share, round(text_bytes / split_bytes), _RANGES_MAX.get(codec, 0))) > 1:
-            result[number] = replace(file, ranges=ranges, text_bytes=text_bytes)
-    return tuple(result)
+            return None
 
 
 def list_splits(

@@ -26,8 +26,7 @@ from jobrunner.shipping.bundle import StepCode
 from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.spec.params import Params
-from jobrunner.spec.plan_values import FileRange, InputPlan
-from jobrunner.storage.listing import Listing
+from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 
 SAMPLES = 128
 SAMPLE_BYTES = 16_384
@@ -38,7 +37,7 @@ _KEYS_MAX = 200_000
 def sample_cuts(
     step: StepCode,
     plan: InputPlan,
-    listing: Listing,
+    files: Sequence[InputFile],
     *,
     reducers: int,
     job: JobId,
@@ -51,8 +50,8 @@ def sample_cuts(
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
-    ranges = plan_samples([abs(file.bytes) for file in listing.files], whole_files=whole_files)  # UNSIZED is -1.
-    open_sample = partial(_SampledInput, plan, listing, ranges)
+    ranges = plan_samples([abs(file.bytes) for file in files], whole_files=whole_files)  # UNSIZED is -1.
+    open_sample = partial(_SampledInput, plan, files, ranges)
     return cuts_of_sample(step, plan, open_sample, reducers=reducers, job=job, params=params)
 
 
@@ -107,14 +106,16 @@ class _SampledInput:
 
     bytes = 0
 
-    def __init__(self, plan: InputPlan, listing: Listing, ranges: list[FileRange], task: Task, bad: BadRecords) -> None:
+    def __init__(
+        self, plan: InputPlan, files: Sequence[InputFile], ranges: list[FileRange], task: Task, bad: BadRecords
+    ) -> None:
         self._plan = plan
-        self._listing = listing
+        self._files = files
         self._ranges = ranges
         self._task = task
         self.bad = bad
         if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
-            task.split = split_info(listing.files, ranges[0])
+            task.split = split_info(files, ranges[0])
 
     def records(self) -> Iterator[RecordReader]:
         return self._open(batches=False)
@@ -124,9 +125,9 @@ class _SampledInput:
 
     def _open(self, *, batches: bool) -> Iterator[RecordReader]:
         for file_range in self._ranges:
-            self._task.split = split_info(self._listing.files, file_range)
+            self._task.split = split_info(self._files, file_range)
             yield _FirstRecords(
-                open_file_range(self._plan, self._listing.files, file_range, {}, self.bad.unread, batches=batches)
+                open_file_range(self._plan, self._files, file_range, {}, self.bad.unread, batches=batches)
             )
 
     def counters(self, records: int) -> dict[str, int]:

@@ -18,8 +18,8 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache, partial
+from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Protocol, Unpack, cast
 
@@ -29,15 +29,15 @@ from jobrunner.client.cluster_connection import ClusterConnection
 from jobrunner.client.handle import ENDED, JobHandle
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
-from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext
+from jobrunner.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.formats.registry import input_format, is_table, output_format, require_extras
 from jobrunner.formats.values.items import ITEMS_URL, Items
-from jobrunner.functions.decorators import is_batch, takes_blocks, takes_split
 from jobrunner.functions.random_numbers import draw_seeds
-from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
 from jobrunner.graph.definition import Input, JobDefinition, read_resource_request
+from jobrunner.graph.workloads import workloads_of
 from jobrunner.ids import Hash, JobId, new_job_id
+from jobrunner.planner.splits import Division, SplitRequest, plan_splits, read_context
 from jobrunner.protocol.client import (
     SOURCES_MAX,
     BlobsHeld,
@@ -56,13 +56,12 @@ from jobrunner.protocol.secret_masking import mask_params, program_command
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority, ResourceRequest
 from jobrunner.shipping.loading.importing import refuse_during_import
 from jobrunner.shipping.packing.pickling import pack_job, snapshot_of, step_codes
-from jobrunner.spec.settings import InputSection, Settings
+from jobrunner.spec.settings import Settings
 from jobrunner.storage.blobs import Spools, open_blob
 from jobrunner.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.submission.exclusive import exclusive
-from jobrunner.submission.map_tasks import final_tasks, wanted_tasks
 from jobrunner.submission.pipes import pipe_name, store_pipe
-from jobrunner.submission.trial import check_trial_output, first_splits
+from jobrunner.submission.trial import check_trial_output, trial_division
 from jobrunner.system.portable import machine_bytes
 
 if TYPE_CHECKING:
@@ -70,15 +69,10 @@ if TYPE_CHECKING:
     from jobrunner.resume.submitter.resumption import KeptWork, Resumption
     from jobrunner.spec.job import JobSpec
     from jobrunner.spec.plan_values import CommitPlan, InputFile, OutputTarget
-    from jobrunner.storage.listing import Listing
 
 logger = logging.getLogger(__name__)
 
 HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
-_SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
-_SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
-_CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
-_TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
 _SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
@@ -161,6 +155,7 @@ def prepare(
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
     from jobrunner.storage.filesystem import use_config_dir
+    from jobrunner.submission.input_check import StoredFiles
 
     settings = _with_job_settings(job, settings)
     use_config_dir(settings.storage.config_dir)
@@ -175,24 +170,20 @@ def prepare(
     if spec.limit:
         check_trial_output(spec, output)
 
-    mappers = request.options["mappers"]
-    if mappers:
-        settings = _without_file_limit(settings)
-    wanted = wanted_tasks(job, mappers, lambda: min(slots(), request.options["slots_max"] or sys.maxsize))
-    spools = Spools(settings.limits.job_data_bytes_max)
-    listing = _list_input(spec, settings, wanted, spools)
-    spec = msgspec.structs.replace(spec, map_tasks=final_tasks(job, wanted, listing.files, mappers, settings.input))
-    settings = _with_split_bytes(job, _total_bytes(listing), settings, slots)
-    listing = _split_compressed(job, spec, listing, settings, slots)
-    listing, unsplittable = _check_sources(job, spec, listing, settings)
-    if spec.limit:
-        spec = msgspec.structs.replace(
-            spec, first_splits=first_splits(job, spec, listing.files, settings, unsplittable)
-        )
-
-    return _plan(
-        job, request, spec, output, listing, unsplittable, settings, spools, resumption, slots=slots, one_host=one_host
+    splitting = SplitRequest(
+        workloads=workloads_of(job),
+        section=settings.input,
+        slots=slots,
+        mappers=request.options["mappers"],
+        slots_max=request.options["slots_max"],
     )
+    spools = Spools(settings.limits.job_data_bytes_max)
+    division = plan_splits(_list_input(spec, settings, splitting, spools), splitting, StoredFiles())
+    settings = msgspec.structs.replace(settings, input=division.section)
+    if spec.limit:
+        division = trial_division(job, spec, division, settings)
+
+    return _plan(job, request, spec, output, division, settings, spools, resumption, slots=slots, one_host=one_host)
 
 
 def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
@@ -404,7 +395,8 @@ def _function_name(function: object) -> str:
 # --- 2. list the input ------------------------------------------------------------------------------------------------
 
 
-def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int], spools: Spools) -> "Listing":
+def _list_input(spec: "JobSpec", settings: Settings, splitting: SplitRequest, spools: Spools) -> "list[InputFile]":
+    """Return the files of all sources, sorted by source. For a source without files, each split counts as one."""
     from jobrunner.planner.build import logged_bytes_max
     from jobrunner.storage.listing import list_sources
     from jobrunner.submission.input_check import check_directories, list_splits
@@ -418,11 +410,11 @@ def _list_input(spec: "JobSpec", settings: Settings, wanted_tasks: Sequence[int]
     files = list(listing.files)
     for index, source in enumerate(spec.sources):
         if not isinstance(source.format, FileInputFormat):
-            context = _read_context(settings, wanted_tasks[index])
+            context = read_context(settings.input, splitting.wanted_tasks(index))
             bytes_max = logged_bytes_max(settings.limits)
             files += list_splits(source.format, source.urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
-    return msgspec.structs.replace(listing, files=tuple(sorted(files, key=lambda file: file.source)))
+    return sorted(files, key=lambda file: file.source)
 
 
 def _shows_file_names(format: InputFormat) -> bool:
@@ -434,115 +426,6 @@ def _file_urls(spec: "JobSpec") -> list[tuple[str, ...]]:
     return [source.urls if isinstance(source.format, FileInputFormat) else () for source in spec.sources]
 
 
-def _total_bytes(listing: "Listing") -> int:
-    return sum(file.bytes for file in listing.files)
-
-
-def _with_split_bytes(job: JobDefinition, input_bytes: int, settings: Settings, slots: Callable[[], int]) -> Settings:
-    """Increase the split size for batch functions with a built-in reducer, as long as each slot gets several splits.
-
-    Such jobs read quickly, and larger splits combine more rows, which reduces the data written and merged. The same is
-    done if the maps write partitions, since each may write a file to all of them. An explicit `input.split_bytes` is
-    left unchanged.
-    """
-    size = settings.input.split_bytes
-    batches = all(is_batch(source.map) for source in job.sources)
-    writes_partitions = len(job.stages) == 1 and bool(output_format(job.output_format).partitioning())
-    combines = batches and isinstance(job.first.reduce, BuiltinReducer)
-    if size != InputSection().split_bytes or not (combines or writes_partitions):
-        return settings
-    size_max = size * _SPLIT_FACTOR_MAX
-    slot_count = 0
-    while size < size_max and input_bytes > 2 * size * (_SPLITS_PER_SLOT - 1):
-        slot_count = slot_count or max(1, slots())  # Lazy: small inputs need no request to the masters.
-        if -(-input_bytes // (2 * size)) < _SPLITS_PER_SLOT * slot_count:
-            break
-        size *= 2
-    return msgspec.structs.replace(settings, input=msgspec.structs.replace(settings.input, split_bytes=size))
-
-
-def _split_compressed(
-    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings, slots: Callable[[], int]
-) -> "Listing":
-    """Split large compressed files, except for a `@whole_split` function, which may rely on seeing them whole."""
-    from jobrunner.submission.input_check import split_compressed
-
-    maps = [source.map for source in job.sources]
-    formats = [
-        None if takes_split(one) or tasks else source.format
-        for one, source, tasks in zip(maps, spec.sources, spec.map_tasks, strict=True)
-    ]
-    files = split_compressed(listing.files, formats, settings.input.split_bytes, slots)
-    return msgspec.structs.replace(listing, files=files)
-
-
-def _check_sources(
-    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings
-) -> "tuple[Listing, frozenset[int]]":
-    """Validate each source's files and decide how to cut them. Also return the indices of those that stay whole."""
-    from jobrunner.submission.input_check import check_files, split_compressed
-
-    files = list["InputFile"]()
-    unsplittable = set[int]()
-    for index, (source, tasks) in enumerate(zip(spec.sources, spec.map_tasks, strict=True)):
-        own: Sequence[InputFile] = [file for file in listing.files if file.source == index]
-        context = _read_context(settings, tasks)
-        function = job.sources[index].map
-        if source.format.chooses_splits:
-            own = _with_starts(own, source.format, context)
-            whole = set[int]()
-        elif not tasks or source.format.one_record_per_file:
-            whole = check_files(own, source.format, context)
-        else:
-            task_bytes = max(1, sum(abs(file.bytes) for file in own) // tasks)
-            if not takes_split(function):
-                own = split_compressed(own, [source.format] * (index + 1), task_bytes, partial(int, tasks))
-            # Only files above `split_bytes` are certain to be examined, so only those may be cut.
-            context = msgspec.structs.replace(context, split_bytes=task_bytes // _CUT_SHARE)
-            whole = check_files(own, source.format, context)
-            whole |= {number for number, file in enumerate(own) if file.bytes <= context.split_bytes}
-            if not (takes_split(function) or takes_blocks(function)):
-                own = [_shared(file, source.format, task_bytes, at in whole) for at, file in enumerate(own)]
-                whole -= {number for number, file in enumerate(own) if file.by_records}
-        unsplittable.update(len(files) + number for number in whole)
-        files += own
-    return msgspec.structs.replace(listing, files=tuple(files)), frozenset(unsplittable)
-
-
-def _with_starts(files: "Sequence[InputFile]", format: FileInputFormat, context: ReadContext) -> "list[InputFile]":
-    """Validate the files of a format that chooses its own splits, and record those."""
-    from jobrunner.submission.input_check import check_files
-
-    if context.tasks:
-        size = sum(abs(file.bytes) for file in files) // context.tasks
-        context = msgspec.structs.replace(context, split_bytes=max(1, size))
-    whole = check_files(files, format, context)
-    starts = (tuple(format.split_starts(file, context)[: 1 if at in whole else None]) for at, file in enumerate(files))
-    return [msgspec.structs.replace(file, starts=own) for file, own in zip(files, starts, strict=True)]
-
-
-def _shared(file: "InputFile", format: FileInputFormat, task_bytes: int, is_whole: bool) -> "InputFile":
-    """Mark a small file to be divided by records, which is more even than by bytes and works for every format."""
-    needs_it = (is_whole and not file.ranges) or format.has_large_blocks
-    if task_bytes // _CUT_SHARE < file.bytes <= (SHARED_BYTES_MAX if needs_it else _TINY_FILE_BYTES):
-        return msgspec.structs.replace(file, by_records=True, ranges=0, text_bytes=0)
-    return file
-
-
-def _without_file_limit(settings: Settings) -> Settings:
-    """Lift the default limit on the files in a split, because `mappers` decides."""
-    if settings.input.split_files_max != InputSection().split_files_max:
-        return settings
-    return msgspec.structs.replace(settings, input=msgspec.structs.replace(settings.input, split_files_max=1 << 30))
-
-
-def _read_context(settings: Settings, tasks: int) -> ReadContext:
-    section = settings.input
-    return ReadContext(
-        split_bytes=section.split_bytes, tasks=tasks, encoding=section.encoding, line_bytes_max=section.line_bytes_max
-    )
-
-
 # --- 3. plan ----------------------------------------------------------------------------------------------------------
 
 
@@ -551,8 +434,7 @@ def _plan(
     request: JobRequest,
     spec: "JobSpec",
     output: "OutputTarget",
-    listing: "Listing",
-    unsplittable: frozenset[int],
+    division: Division,
     settings: Settings,
     spools: Spools,
     resumption: "Resumption",
@@ -563,7 +445,7 @@ def _plan(
     """Pickle the functions, and build the plan and the message that submits it."""
     from jobrunner.planner.build import build_job
 
-    input_bytes = _total_bytes(listing)
+    input_bytes = sum(file.bytes for file in division.files)
     settings, resources = _with_memory(job, settings)
     if one_host and settings.shuffle.compression == "auto" and 0 <= input_bytes * _IN_MEMORY_FACTOR < _machine_bytes():
         settings = msgspec.structs.replace(
@@ -575,21 +457,19 @@ def _plan(
     if spec.has_reduce and request.options["reducers"] is None:
         spec = msgspec.structs.replace(spec, reducers=max(1, slots()))
     foldable = any(stage.has_builtin_reducer for stage in spec.stages)
-    is_one_range = len(listing.files) == 1 and not listing.files[0].ranges and max(spec.map_tasks) <= 1
+    is_one_range = len(division.files) == 1 and sum(map(len, division.splits)) <= 1
     has_one_map = is_one_range and input_bytes <= settings.input.split_bytes  # No partition gets split.
     built = build_job(
         spec,
-        listing,
+        division,
         settings,
-        cuts=resumption.earlier_cuts(job, spec.reducers)
-        or _sample_cuts(job, spec, listing, settings, code, has_whole_files=bool(unsplittable)),
+        cuts=resumption.earlier_cuts(job, spec.reducers) or _sample_cuts(job, spec, division, settings, code),
         code=code,
         target=output,
         hash_version=HASH_VERSION,
         submitted_ms=time.time_ns() // 1_000_000,
         user=request.options["user"] or this_user(),
         slots=slots() if foldable and not has_one_map else 0,
-        uncut=unsplittable,
         shown_params=mask_params({name: str(value) for name, value in spec.params.items()}),
         command=request.command,
         shown_sources=_shown_sources(spec),
@@ -620,7 +500,7 @@ def _with_memory(job: JobDefinition, settings: Settings) -> tuple[Settings, Reso
 
 
 def _sample_cuts(
-    job: JobDefinition, spec: "JobSpec", listing: "Listing", settings: Settings, code: bytes, *, has_whole_files: bool
+    job: JobDefinition, spec: "JobSpec", division: Division, settings: Settings, code: bytes
 ) -> list[bytes] | None:
     """Return the encoded partition boundaries, or None unless the first step uses TotalOrder()."""
     if not job.samples_input:
@@ -636,11 +516,11 @@ def _sample_cuts(
         return sample_cuts(
             step_codes(job)[0],
             input_plans(spec, settings)[0],
-            listing,
+            division.files,
             reducers=spec.reducers,
             job=spec.job,
             params=spec.params,
-            whole_files=has_whole_files,
+            whole_files=division.has_whole_files,
         )
 
 

@@ -7,9 +7,12 @@ records. So functions see the same files in the same tasks as they will later.
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.functions.decorators import is_batch, stream_of
 from jobrunner.graph.definition import JobDefinition
+from jobrunner.planner.splits import Division
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import shown_url
@@ -35,24 +38,25 @@ def check_trial_output(spec: "JobSpec", target: OutputTarget) -> None:
         )
 
 
-def first_splits(
-    job: JobDefinition, spec: "JobSpec", files: Sequence[InputFile], settings: Settings, uncut: frozenset[int]
-) -> tuple[tuple[int, int], ...]:
-    """Return for each source how many splits a trial reads, and how many records of the last. Raises SpecError."""
-    from jobrunner.planner.build import input_plans, source_splits
+def trial_division(job: JobDefinition, spec: "JobSpec", division: Division, settings: Settings) -> Division:
+    """Return the first splits of each source, which hold the records that a trial reads. Raises SpecError."""
+    from jobrunner.planner.build import input_plans
 
-    found = []
-    for source, plan in enumerate(input_plans(spec, settings)):
-        splits = [split for split in source_splits(spec, source, files, settings.input, uncut) if split]
-        function = job.sources[source].map
+    first_splits = []
+    last_records = []
+    for source, plan, splits in zip(job.sources, input_plans(spec, settings), division.splits, strict=True):
+        batches = is_batch(source.map) or stream_of(source.map) == "batches"
         kept = 1
         left = spec.limit
-        batches = is_batch(function) or stream_of(function) == "batches"
-        while kept < len(splits) and (count := _count(plan, files, splits[kept - 1], left, batches=batches)) < left:
-            kept = kept + 1
-            left = left - count
-        found.append((kept, left))
-    return tuple(found)
+        for split in splits[:-1]:
+            count = _count(plan, division.files, split, left, batches=batches)
+            if count >= left:
+                break
+            kept += 1
+            left -= count
+        first_splits.append(splits[:kept])
+        last_records.append(left)
+    return replace(division, splits=first_splits, last_records=last_records)
 
 
 def _count(plan: InputPlan, files: Sequence[InputFile], split: list[FileRange], most: int, *, batches: bool) -> int:

@@ -32,15 +32,15 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.launch.inline import LocalJob
 from jobrunner.planner.build import build_plan, input_plans
 from jobrunner.planner.plan import JobPlan, blob_hash
+from jobrunner.planner.splits import Division, Split
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Start
 from jobrunner.runtime.inputs import MapInput, TaskStorage
 from jobrunner.shipping.packing.pickling import pack_snapshot, snapshot_of, step_codes
 from jobrunner.spec.params import unread_warnings
-from jobrunner.spec.plan_values import InputFile, OutputTarget
-from jobrunner.spec.settings import InputSection, OutputSection, Settings
+from jobrunner.spec.plan_values import FileRange, InputFile, OutputTarget
+from jobrunner.spec.settings import OutputSection, Settings
 from jobrunner.storage.blobs import Spools
-from jobrunner.storage.listing import Listing
 from jobrunner.submission.exclusive import exclusive
 from jobrunner.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
 from jobrunner.submission.prepare import HASH_VERSION, make_request, validate
@@ -51,7 +51,7 @@ Pairs = list[tuple[Any, Any]]
 
 _URL = "<records>"
 _JOB = job_id_from_number(0)
-_SETTINGS = Settings(input=InputSection(split_files_max=1), output=OutputSection(regroup_bytes=0))
+_SETTINGS = Settings(output=OutputSection(regroup_bytes=0))
 
 
 @exclusive()
@@ -143,9 +143,12 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         first = step_codes(job)[0]
         cuts = cuts_of_sample(first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
     files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
+    splits = [list[Split]() for _ in spec.sources]
+    for number, source in enumerate(sources):
+        splits[source].append([FileRange(number, 0, 1)])
     plan = build_plan(
         spec,
-        Listing(files),
+        Division(files=files, splits=splits, section=_SETTINGS.input),
         _SETTINGS,
         code=blob_hash(b""),
         target=OutputTarget(_URL),

@@ -248,9 +248,9 @@ def _run_on_ray(
 
 def _usable_slots(job: "Job", request: "JobRequest", slots: Callable[[], int]) -> Callable[[], int]:
     """Return a function for the number of slots that --mappers could fill. That is 0 if the job already tries to."""
-    from jobrunner.submission.map_tasks import fills_slots
+    from jobrunner.graph.workloads import workloads_of
 
-    return lambda: 0 if request.options["mappers"] or all(fills_slots(job)) else slots()
+    return lambda: 0 if request.options["mappers"] or all(one.fills_slots for one in workloads_of(job)) else slots()
 
 
 def _run_built(cluster: "JobCluster", built: "BuiltJob", slots: Callable[[], int], output: str = "") -> "EmbeddedEnd":

@@ -20,12 +20,12 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset import columnar, grouping, joins
+from jobrunner.graph.workloads import workloads_of
 from jobrunner.resume.submitter.resumption import JobCodeFingerprints
 from jobrunner.shipping.bundle import pickle_code
 from jobrunner.shipping.loading.process_reuse import may_leave_state
 from jobrunner.shipping.packing.pickling import pack_job, snapshot_of, step_codes
 from jobrunner.storage.blobs import Spools
-from jobrunner.submission.map_tasks import fills_slots
 
 ORDERS = [
     {"customer": "ann", "cents": 5},
@@ -147,7 +147,8 @@ def test_class_is_set_up_once_per_slot_and_closed_after_a_limit(tmp_path: Path) 
     scaled = jr.from_items(range(9)).map(Scale()).limit(2)
     result = scaled.write_text(tmp_path / "out", inline=True, mappers=3)
     assert (list(result.results()), result.counters["loads"], result.counters["closes"]) == (["0", "10"], 1, 3)
-    assert fills_slots(jr.read_text("a").map(parse).map(Scale).to_job()) == [True]
+    (workload,) = workloads_of(jr.read_text("a").map(parse).map(Scale).to_job())
+    assert workload.fills_slots
 
 
 def test_async_functions_overlap_and_keep_order() -> None:

@@ -21,11 +21,13 @@ from jobrunner import Csv, Parquet, Text
 from jobrunner.errors import BadInput
 from jobrunner.formats.encoding import estimate_text_bytes
 from jobrunner.formats.inputs import open_file_range
-from jobrunner.planner.build import plan_splits
+from jobrunner.planner.splits import SplitRequest, Workload, plan_splits
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.spec.settings import InputSection
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import stat_input
-from jobrunner.submission.input_check import split_compressed
+from jobrunner.submission.input_check import StoredFiles
+from tests.support.splits import division_of
 
 TEXT = random.Random(1).randbytes(20_000).hex("\n", 10).encode()
 CODECS: dict[str, Callable[[bytes], bytes]] = {"gzip": gzip.compress, "bz2": bz2.compress, "xz": lzma.compress}
@@ -114,12 +116,20 @@ def test_gzip_trailer_corrects_misleading_start_unless_it_covers_one_of_several_
     assert estimate_text_bytes(io.BytesIO(data), len(data), "gzip") == pytest.approx(50 * len(TEXT), rel=0.1)
 
 
+class UncheckedFiles(StoredFiles):
+    def whole_files(self, *arguments: Any) -> set[int]:
+        return set()
+
+
+def ranges(*files: InputFile, slots: int = 4, split_bytes: int = 100, **workload: Any) -> list[int]:
+    workloads = [Workload(**{"format": Text()} | workload)]
+    request = SplitRequest(workloads=workloads, section=InputSection(split_bytes=split_bytes), slots=lambda: slots)
+    return [file.ranges for file in plan_splits(files, request, UncheckedFiles()).files]
+
+
 def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
     packed, slow = stored(tmp_path / "a", gzip.compress(TEXT)), stored(tmp_path / "b", bz2.compress(TEXT))
     plain, tiny = stored(tmp_path / "c", TEXT), stored(tmp_path / "d", gzip.compress(b"x"))
-
-    def ranges(*files: InputFile, slots: int = 4, split_bytes: int = 100, format: Any = Text()) -> list[int]:
-        return [file.ranges for file in split_compressed(files, [format], split_bytes, lambda: slots)]
 
     assert ranges(packed, tiny) == [4, 0]
     assert ranges(packed, packed) == [2, 2]
@@ -127,16 +137,18 @@ def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
     assert ranges(packed, slow, slots=1_000) == [64, 16]
     assert ranges(packed, split_bytes=len(TEXT) // 3) == [3]
     assert ranges(packed, split_bytes=len(TEXT)) == ranges(packed, slots=1) == ranges(plain) == [0]
-    assert [ranges(packed, format=format) for format in (None, Csv(multiline=True), Parquet())] == [[0]] * 3
+    assert [ranges(packed, format=format) for format in (Csv(multiline=True), Parquet())] == [[0]] * 2
+    assert ranges(packed, takes_split=True) == [0]
 
 
 def test_highly_compressed_file_is_split(tmp_path: Path) -> None:
     path = tmp_path / "log.gz"
     path.write_bytes(gzip.compress(b"GET /health 200\n" * 250_000))
     file = InputFile(str(path), path.stat().st_size, -1)
-    assert file.bytes < 10_000 and split_compressed([file], [Text()], 1_000_000, lambda: 4)[0].ranges == 4
+    assert file.bytes < 10_000 and ranges(file, split_bytes=1_000_000) == [4]
 
 
 def test_each_range_gets_own_task_regardless_of_size() -> None:
-    splits = plan_splits([10, 0], split_bytes=100, files_max=10, uncut={0}, ranges=[3, 2])
+    files = [InputFile("a", 10, 0, ranges=3), InputFile("b", 0, 0, ranges=2)]
+    (splits,) = division_of(files, InputSection(split_bytes=100), whole={0}).splits
     assert list(splits) == [[FileRange(0, 0, 3)], [FileRange(0, 3, 3)], [FileRange(0, 6, 4)]]

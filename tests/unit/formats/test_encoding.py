@@ -18,12 +18,12 @@ from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.text import Text, encode_text
 from jobrunner.functions.keys import encode_key
-from jobrunner.planner.build import plan_splits
 from jobrunner.shuffle.map_side.batch_rows import column_keys
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.listing import list_inputs
 from tests.support.format_io import record_batches, record_lists
+from tests.support.splits import sized_splits
 
 MARKS = {
     "utf-8": b"\xef\xbb\xbf", "utf-16-le": b"\xff\xfe", "utf-16-be": b"\xfe\xff",
@@ -45,7 +45,7 @@ def read(
     whole = shape.check_files(listed, ReadContext(split_bytes=split_bytes, encoding=encoding))
     files = [InputFile(file.url, file.bytes, file.mtime_ns) for file in listed]
     words = InputPlan(shape, errors=errors, line_bytes_max=1 << 20, encoding=encoding)
-    splits = plan_splits([abs(file.bytes) for file in files], split_bytes=split_bytes, files_max=9, uncut=whole)
+    splits = sized_splits([abs(file.bytes) for file in files], split_bytes=split_bytes, files_max=9, whole=whole)
     ranges: list[FileRange] = [file_range for split in splits for file_range in split]
     records = [
         record

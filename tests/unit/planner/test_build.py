@@ -15,7 +15,7 @@ from jobrunner.spec.job import job_spec
 from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
-from jobrunner.storage.listing import Listing
+from tests.support.splits import division_of
 from tests.support.stage_graphs import one_to_one_from, shuffle_from
 
 
@@ -41,11 +41,12 @@ def built(
             "params": {"b": "2", "a": "1"},
         }
     )
-    listing = Listing(tuple(InputFile(f"file:///in/{index}", size, 1) for index, size in enumerate(sizes)))
+    files = [InputFile(f"file:///in/{index}", size, 1) for index, size in enumerate(sizes)]
+    settings = settings or Settings(input=InputSection(split_bytes=100))
     return build_job(
         spec,
-        listing,
-        settings or Settings(input=InputSection(split_bytes=100)),
+        division_of(files, settings.input),
+        settings,
         code=code,
         target=OutputTarget("/data/out"),
         hash_version=1,

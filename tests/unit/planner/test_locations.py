@@ -8,10 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.planner.build import hosts_of_split, plan_splits
+from jobrunner.planner.build import hosts_of_split
 from jobrunner.protocol.locations import decode_locations, encode_locations
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage import locations, mounts
+from tests.support.splits import sized_splits
 
 MOUNTS = r"""/dev/sda1 / ext4 rw 0 0
 systemd-1 /data autofs rw 0 0
@@ -29,7 +30,7 @@ def test_split_gets_hosts_with_most_of_its_bytes(files: list[list[list[DataHost]
         file: [Extent(7 * number, 7 * number + 7, tuple(hosts)) for number, hosts in enumerate(blocks)]
         for file, blocks in enumerate(files)
     }
-    splits = plan_splits([7 * len(blocks) for blocks in files], split_bytes=split_bytes, files_max=9)
+    splits = sized_splits([7 * len(blocks) for blocks in files], split_bytes=split_bytes, files_max=9)
     blob = encode_locations(hosts_of_split(ranges, extents) for ranges in splits)
     for partition, ranges in enumerate(splits):
         held = Counter(h for p in ranges for at in range(p.start, p.start + p.length) for h in files[p.file][at // 7])

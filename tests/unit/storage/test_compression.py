@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from jobrunner.formats.outputs import writing
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.text import Text
-from jobrunner.planner.build import plan_splits
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
 from jobrunner.storage import compression
 from jobrunner.storage.compression import BadCompression, decompressed_blocks
 from tests.support.format_io import record_batches, record_lists
+from tests.support.splits import sized_splits
 
 
 def by_arrow(kind: str) -> Callable[[bytes], bytes]:
@@ -80,7 +80,7 @@ def test_compressed_csv_header_names_columns(tmp_path: Path) -> None:
 
 def test_compressed_file_is_never_split() -> None:
     """Decompression cannot start in the middle of a file."""
-    splits = plan_splits([250, 250, 10], split_bytes=100, files_max=10, uncut={1})
+    splits = sized_splits([250, 250, 10], split_bytes=100, files_max=10, whole={1})
     assert [[(chunk.file, chunk.start, chunk.length) for chunk in split] for split in splits] == [
         [(0, 0, 100)], [(0, 100, 100)], [(0, 200, 50)], [(1, 0, 250)], [(2, 0, 10)],
     ]  # fmt: skip

@@ -20,9 +20,10 @@ from hypothesis import strategies as st
 from jobrunner import File, Input, Job, SpecError, Step, batch, whole_split
 from jobrunner.errors import StorageFailed
 from jobrunner.formats.inputs import InputChanged, open_file_range
-from jobrunner.planner.build import spread_splits
+from jobrunner.planner.splits import _even_splits
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.settings import InputSection
 from jobrunner.storage.filesystem import stat_input
 from jobrunner.submission.prepare import make_request, prepare
 from tests.support.format_io import record_batches, record_lists
@@ -126,10 +127,10 @@ def test_divided_file_reports_each_bad_record_once() -> None:
     st.integers(1, 40),
     st.booleans(),
 )
-def test_spread_splits_cover_each_byte_once(files: list[tuple[int, bool]], tasks: int, are_records: bool) -> None:
+def test_even_splits_cover_each_byte_once(files: list[tuple[int, bool]], tasks: int, are_records: bool) -> None:
     listed = {number: InputFile("f", size, 0) for number, (size, _) in enumerate(files)}
     uncut = {number for number, (_, is_whole) in enumerate(files) if is_whole or are_records}
-    splits = list(spread_splits(listed, tasks, files_max=100, uncut=uncut, are_records=are_records))
+    splits = list(_even_splits(listed, uncut, tasks, InputSection(split_files_max=100), are_records=are_records))
     ranges, ends = list(chain.from_iterable(splits)), dict[int, int]()
     for one in ranges:
         assert one.start == ends.get(one.file, 0) and (one.file not in uncut or one.length == files[one.file][0])

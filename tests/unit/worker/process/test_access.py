@@ -15,8 +15,7 @@ from jobrunner import Job, Sum
 from jobrunner.commit.registry import committer_for
 from jobrunner.formats.inputs import changed
 from jobrunner.ids import AttemptId, Hash, StageName, Token
-from jobrunner.planner.build import plan_splits
-from jobrunner.planner.plan import JobPlan, group_inputs, path_of_file
+from jobrunner.planner.plan import JobPlan, Splits, group_inputs, path_of_file
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Start
 from jobrunner.spec.load import resolve_settings
@@ -24,6 +23,7 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage import mounts
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.worker.process import commit_task
+from tests.support.splits import sized_splits
 
 ALL = 0b111
 
@@ -106,7 +106,7 @@ def test_input_paths_list_exactly_the_maps_that_read_them(
     drawn: list[tuple[list[str], int]], split_bytes: int, files_max: int
 ) -> None:
     files = [InputFile("/".join(["", "in", *parts, str(n)]), size, 0) for n, (parts, size) in enumerate(drawn)]
-    splits = plan_splits([file.bytes for file in files], split_bytes=split_bytes, files_max=files_max)
+    splits = Splits.pack(sized_splits([file.bytes for file in files], split_bytes=split_bytes, files_max=files_max))
     paths = group_inputs(files, splits)
     assert len(paths) <= INPUT_PATHS_MAX and all(files[path.file].bytes for path in paths)
     for partition, ranges in enumerate(splits):
@@ -120,5 +120,5 @@ def test_input_paths_list_exactly_the_maps_that_read_them(
 
 def test_many_directories_are_grouped_by_parent_input() -> None:
     files = [InputFile(f"{root}/day={day}/part", 1, 0) for root in ("/mnt/a", "s3://b/logs") for day in range(500)]
-    paths = group_inputs(files, plan_splits([1] * len(files), split_bytes=1, files_max=1))
+    paths = group_inputs(files, Splits.pack(sized_splits([1] * len(files), split_bytes=1, files_max=1)))
     assert [(path.url, path.first, path.last) for path in paths] == [("/mnt/a", 0, 500), ("s3://b/logs", 500, 1000)]

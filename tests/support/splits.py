@@ -1,0 +1,37 @@
+"""Splits of made-up or real files, without a job."""
+
+from collections.abc import Container, Sequence
+
+from jobrunner.formats.inputs import InputFormat, ReadContext
+from jobrunner.formats.textual.text import Text
+from jobrunner.planner.splits import Division, SplitRequest, Workload, plan_splits
+from jobrunner.spec.plan_values import FileRange, InputFile
+from jobrunner.spec.settings import InputSection
+from jobrunner.submission.input_check import StoredFiles
+
+
+class MadeUpFiles(StoredFiles):
+    """A probe for files that need not exist. Those at the positions `whole` cannot be cut."""
+
+    def __init__(self, whole: Container[int] = ()) -> None:
+        self._whole = whole
+
+    def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+        return {position for position in range(len(files)) if position in self._whole}
+
+    def compressed_text(self, file: InputFile, codecs: Container[str]) -> None:
+        return None
+
+
+def division_of(files: Sequence[InputFile], section: InputSection, whole: Container[int] = ()) -> Division:
+    request = SplitRequest(workloads=[Workload(format=Text())], section=section, slots=lambda: 1)
+    return plan_splits(files, request, MadeUpFiles(whole))
+
+
+def sized_splits(
+    sizes: Sequence[int], *, split_bytes: int, files_max: int, whole: Container[int] = ()
+) -> list[list[FileRange]]:
+    """Return the splits of one input with files of these sizes."""
+    files = [InputFile(f"/in/{number}", size, 0) for number, size in enumerate(sizes)]
+    section = InputSection(split_bytes=split_bytes, split_files_max=files_max)
+    return list(division_of(files, section, whole).splits[0])
