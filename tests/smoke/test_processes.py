@@ -88,7 +88,7 @@ def test_killed_run_leaves_no_process(tmp_path: Path, processes: list[psutil.Pro
 def test_new_processes_hash_strings_identically() -> None:
     """A task that is retried on another worker must iterate over a set in the same order."""
     code = (
-        "import os; from functools import partial; from jobrunner import system\n"
+        "import os; from functools import partial; from jobrunner.system import portable\n"
         'main = partial(exec, \'import os; os.write(1, b"%d " % hash("key")); os._exit(0)\', {})\n'
         "for _ in range(2): os.waitpid(portable.start_process(main), 0)"
     )
@@ -126,7 +126,7 @@ def test_job_runs_while_another_thread_holds_a_lock(tmp_path: Path) -> None:
 @pytest.mark.skipif(not portable.LINUX, reason="only Linux forks")
 def test_threads_of_native_libraries_prevent_forks_unless_known_to_be_safe() -> None:
     code = (
-        "import ctypes, numpy, pyarrow; from jobrunner import system; print(portable.can_fork())\n"
+        "import ctypes, numpy, pyarrow; from jobrunner.system import portable; print(portable.can_fork())\n"
         "libc, thread = ctypes.CDLL(None), ctypes.c_ulong()\n"
         "libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)\n"
         "libc.pthread_setname_np(thread, b'some-runtime'); print(portable.can_fork())"

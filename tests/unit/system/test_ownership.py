@@ -15,7 +15,7 @@ from jobrunner.shipping.loading.environment import _home
 from jobrunner.spec.settings import RaySection, Settings
 from jobrunner.system.ownership import other_writers, other_writers_along
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 
 
