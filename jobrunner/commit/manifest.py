@@ -12,12 +12,12 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.commit.directory.paths import BAD_RECORDS, SUCCESS, directories_of, is_inside, is_part_name
+from jobrunner.commit.directory.paths import SUCCESS, directories_of, is_inside, is_part_name
 from jobrunner.commit.listing import expand
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId, parse_job_id
-from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
+from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
 from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile

@@ -1,23 +1,28 @@
 """Tracking of skipped records: those that cannot be parsed, and those on which the map function raised.
 
-reader, map function ──► BadRecords ──► counters, attempt log, and `lines` if the job keeps them
+reader, map function ──► BadRecords ──► counters, attempt log, and `rows` if the job keeps them
 """
 
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
 from jobrunner.errors import Fatal
 from jobrunner.formats.encoding import escape_surrogates, open_text
+from jobrunner.formats.outputs import OutputFormat, RowWriter
 from jobrunner.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import BAD_RECORDS, KEPT
 from jobrunner.spec.plan_values import BadRecordPolicy, InputPlan
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 _LOGGED_MAX = 10  # Bad records logged per attempt.
 _NUMBERED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
@@ -27,7 +32,7 @@ class _KeptRecord(msgspec.Struct, frozen=True):
     position: RecordPosition
     plan: InputPlan
     reason: str
-    record: Any
+    record: object
 
 
 class BadRecords:
@@ -44,21 +49,17 @@ class BadRecords:
         """Add a record that cannot be parsed. Raises Fatal if there are too many bad records."""
         self._add(position, reason, text, self.plan.bad_records)
 
-    def unmapped(self, position: RecordPosition | None, record: Any, reason: str) -> None:
+    def unmapped(self, position: RecordPosition | None, record: object, reason: str) -> None:
         """Add a record on which the map function raised. Raises Fatal if there are too many bad records."""
         self._add(position, reason, record, self.plan.on_error)
 
-    def _add(self, position: RecordPosition | None, reason: str, record: Any, policy: BadRecordPolicy) -> None:
+    def _add(self, position: RecordPosition | None, reason: str, record: object, policy: BadRecordPolicy) -> None:
         self._count += 1
         url = "no file"
         if position:
             url = shown_url(position.url)
-        where = "a record without a source file"
-        if position:
-            where = f"a record of {url}"
-        if position and position.offset >= 0:
-            where = f"the record at {url}, byte {position.offset}"
         BAD_RECORDS.count(self.counters, url)
+        where = _describe_position(position)
         if self._count <= _LOGGED_MAX and not self._quiet:
             print(f"skipped: {where}: {reason}", file=sys.stderr)
         if self._count > self.plan.bad_records_max:
@@ -68,41 +69,65 @@ class BadRecords:
             self._kept.append(_KeptRecord(position, self.plan, reason, record))
             self.counters[KEPT] = len(self._kept)
 
-    def lines(self) -> list[tuple[str, str]]:
-        """Return each kept record as a line of JSON, with a key that sorts by file and position."""
-        lines = []
+    def rows(self) -> list[dict[str, str]]:
+        """Return the kept records as rows for KeptRecordFormat, ordered by file and position."""
+        rows = []
         self._kept.sort(key=lambda one: (one.position.url, one.position.offset))
         for url, group in groupby(self._kept, key=lambda one: one.position.url):
             kept = list(group)
-            numbers = _line_numbers(url, kept[0].plan, [one.position.offset for one in kept])
-            for one, line in zip(kept, numbers, strict=True):
-                offset = one.position.offset
-                entry = {
-                    "file": escape_surrogates(shown_url(url)), "byte": offset if offset >= 0 else None,
-                    "line": line, "reason": escape_surrogates(one.reason), "record": one.record,
-                }  # fmt: skip
-                lines.append((f"{url}\0{offset:020d}", _as_json(entry)))
-        return lines
+            offsets = [one.position.offset for one in kept]
+            for one, line in zip(kept, _line_numbers(url, kept[0].plan, offsets), strict=True):
+                rows.append({"json": _as_json(one, line)})
+        return rows
 
 
-def _as_json(entry: dict[str, Any]) -> str:
-    """Encode an entry as one line of JSON. A record that is not JSON-serializable is replaced by its repr."""
-    record = entry["record"]
-    try:
+class KeptRecordFormat(OutputFormat):
+    """The format of the reserved output. Its rows are JSON already, because no bad record may fail to be written."""
+
+    extension = ".jsonl"
+
+    def open_rows(self, stream: BinaryIO, schema: "pa.Schema") -> RowWriter:
+        return _KeptRecordWriter(stream)
+
+
+class _KeptRecordWriter(RowWriter):
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+
+    def write(self, row: dict[str, str]) -> None:
+        self._stream.write(row["json"].encode() + b"\n")
+
+
+def _describe_position(position: RecordPosition | None) -> str:
+    if not position:
+        return "a record without a source file"
+    if position.offset < 0:
+        return f"a record of {shown_url(position.url)}"
+    return f"the record at {shown_url(position.url)}, byte {position.offset}"
+
+
+def _as_json(kept: _KeptRecord, line: int | None) -> str:
+    """Encode a record as one line of JSON. A record that is not JSON-serializable is replaced by its repr."""
+    offset = kept.position.offset
+    entry = {
+        "file": escape_surrogates(shown_url(kept.position.url)),
+        "byte": offset if offset >= 0 else None,
+        "line": line,
+        "reason": escape_surrogates(kept.reason),
+        "record": kept.record,
+    }
+    with suppress(TypeError, ValueError, RecursionError):  # Lone surrogates raise ValueError.
         text = msgspec.json.encode(entry, enc_hook=repr).decode()
         if len(text) <= SKIPPED_CHARS_MAX:
             return text
-    except (TypeError, ValueError, RecursionError):  # Lone surrogates raise ValueError.
-        pass
-    if isinstance(record, str):
-        shown = record
+    if isinstance(kept.record, str):
+        shown = kept.record
     else:
-        shown = repr(record)
+        shown = repr(kept.record)
+    entry["record"] = escape_surrogates(shown[:SKIPPED_CHARS_MAX])
     if len(shown) > SKIPPED_CHARS_MAX:
-        cut = {"is_cut": True}
-    else:
-        cut = {}
-    return msgspec.json.encode({**entry, "record": escape_surrogates(shown[:SKIPPED_CHARS_MAX]), **cut}).decode()
+        entry["is_cut"] = True
+    return msgspec.json.encode(entry).decode()
 
 
 def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator[int | None]:
@@ -130,6 +155,6 @@ def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator
                 if not some:
                     break  # The file was truncated; its reader will report that.
                 line += plan.format.count_line_ends(some, before)
-                position = position + len(some)
+                position += len(some)
                 before = some[-1:]
             yield line

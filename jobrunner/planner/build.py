@@ -221,17 +221,13 @@ def build_plan(
     else:
         regrouped = set()
     stages = _stage_plans(spec, build_stages(spec, split_counts, regrouped), settings, hash_version, cuts)
-    has_side_partitions = bool(spec.named_outputs or (regrouped and sources[0].keeps_bad_records))
-    if sources[0].keeps_bad_records:
-        if sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
-            raise SpecError(
-                "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
-            )
-        if spec.has_reduce and not has_side_partitions:  # Otherwise the side stage writes them.
-            # The additional partition has no values to fold.
-            stages[-1] = msgspec.structs.replace(stages[-1], tasks=stages[-1].tasks + 1, is_foldable=False)
+    keeps_bad_records = sources[0].keeps_bad_records
+    if keeps_bad_records and sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
+        raise SpecError(
+            "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
+        )
     stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
-    if has_side_partitions:
+    if spec.named_outputs or keeps_bad_records:
         stages = _with_side_stages(spec, stages)
     formats = {one.output: output_format(one.output_format or spec.output_format) for one in spec.stages if one.output}
     formats |= spec.named_outputs
@@ -408,7 +404,9 @@ def _with_side_stages(spec: JobSpec, stages: list[StagePlan]) -> list[StagePlan]
     for position, (node, stage) in enumerate(zip(spec.stages, stages, strict=False)):
         if stage.has_results or node.has_builtin_reducer:
             continue
-        tasks = 1 if node.is_reduce else stage.shuffle.reducers  # All consumers must expect the same partitioning.
+        tasks = 1  # Enough for bad records, whose number is limited.
+        if spec.named_outputs and not node.is_reduce:
+            tasks = stage.shuffle.reducers
         result[position] = msgspec.structs.replace(stage, side_partitions=tasks)
         result.append(_side_stage(result, position, "named", tasks, next(iter(spec.named_outputs), MAIN_OUTPUT)))
     return result

@@ -20,7 +20,7 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
 from jobrunner.protocol.client import EdgeKind, StageSpec
-from jobrunner.protocol.values import INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath
+from jobrunner.protocol.values import BAD_RECORDS, INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
 from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import (
     CommitPlan,
@@ -131,7 +131,6 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
-    is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
     # If nonzero, the stage stores the rows of all outputs for a side stage, by partition directory. See the setting.
     regroup_bytes: int = 0
 
@@ -139,6 +138,15 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     def has_results(self) -> bool:
         """True if the stage's function yields the records of an output, whether or not the stage writes the files."""
         return self.final or self.regroup_bytes > 0
+
+    @property
+    def first_side_partition(self) -> int:
+        """The number of partitions in the stage's block files that precede those for its side stage."""
+        if self.regroup_bytes:
+            return 0
+        if self.kind is TaskKind.REDUCE:
+            return 1
+        return self.shuffle.reducers
 
     @property
     def one_to_one(self) -> list[StageName]:
@@ -267,6 +275,8 @@ class JobPlan(CommitPlan, frozen=True):
     def part_number(self, attempt: AttemptId, output: str) -> int:
         """Return the number in the names of the parts that an attempt writes to an output."""
         stage = self.stage(attempt.stage)
+        if output == BAD_RECORDS:  # Only one stage writes them.
+            return attempt.partition
         if stage.is_side or output in self.named_outputs:  # Tasks of all final stages write those.
             return self.output_partition(attempt)
         return stage.first_part + attempt.partition

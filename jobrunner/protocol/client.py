@@ -85,6 +85,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
     is_foldable: bool = False  # Skewed partitions may be split.
+    is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
 
     @property
     def reads_splits(self) -> bool:
@@ -108,6 +109,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
     """
     earlier: dict[StageName, StageSpec] = {}
     partitions: dict[StageName, int] = {}  # The number of partitions that the consumers of each stage expect.
+    consumed: set[StageName] = set()
     splits = 0
     for stage in stages:
         if stage.name in earlier:
@@ -115,6 +117,9 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
         _check_node(stage, splits)
         for edge in stage.edges:
             _check_edge(stage, edge, earlier)
+            consumed.add(edge.source)
+            if stage.is_side:  # It reads partitions of its own.
+                continue
             expected = 1
             if edge.kind == EdgeKind.SHUFFLE:
                 expected = stage.tasks
@@ -124,7 +129,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
         splits += stage.tasks if stage.reads_splits else 0
         earlier[stage.name] = stage
     for stage in stages:
-        if not stage.final and stage.name not in partitions:
+        if not stage.final and stage.name not in consumed:
             raise SpecError(f"stage {stage.name}: found no consumer and no output, allowed: one of them")
     if not any(stage.final and stage.output == MAIN_OUTPUT for stage in stages):
         raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")

@@ -25,6 +25,7 @@ from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, prepare_map
 from jobrunner.planner.plan import JobPlan, StagePlan
+from jobrunner.protocol.values import BAD_RECORDS
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
@@ -126,7 +127,8 @@ def _map_to_blocks(
     )
     mapper.write_to(writer, results, forwards_rows=isinstance(code.map, ForwardRows))
     mapper.task.progress()
-    side_partitions, has_side_rows = side.partitions(mapper.bad.lines())
+    side.named.write_reserved(BAD_RECORDS, mapper.bad.rows())
+    side_partitions, has_side_rows = side.partitions()
     if writer.empty and not has_side_rows:  # Write no file: reducers skip outputs of 0 bytes.
         return MapDone(
             attempt=attempt,
@@ -158,8 +160,7 @@ def _map_to_output(
 ) -> OutputDone | MapDone:
     with open_outputs(plan, run, mapper.task, storage) as outputs:
         mapper.write_output(outputs)
-        for _, line in mapper.bad.lines():
-            outputs.write_bad_record(line, part=run.start.attempt.partition)
+        outputs.named.write_reserved(BAD_RECORDS, mapper.bad.rows())
         return outputs.finish(input_digest, mapper.all_counters)
 
 

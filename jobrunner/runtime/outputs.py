@@ -6,7 +6,7 @@
     other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
 
 In each case, the rows of a named output are stored together with the attempt's other results, so they count exactly
-when those do. Bad records take the paths of final and of other stages.
+when those do. Kept bad records are the rows of a reserved named output, BAD_RECORDS.
 """
 
 import threading
@@ -18,12 +18,14 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
+import msgspec
 import pyarrow as pa
 
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
+from jobrunner.commit.directory.paths import part_name
 from jobrunner.errors import Fatal
+from jobrunner.formats.bad_records import KeptRecordFormat
 from jobrunner.formats.outputs import BadOutput, PartWriter, RowBatch, describe, writing_rows
 from jobrunner.formats.registry import row_output
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
@@ -33,24 +35,23 @@ from jobrunner.formats.values.spool import Spool, Workspace
 from jobrunner.functions.context import Task
 from jobrunner.functions.keys import encode_keys
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.protocol.worker import MapDone, OutputDone, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import TaskStorage
 from jobrunner.runtime.user_code import name_function_in_errors
 from jobrunner.shuffle.files.blocks import block_path
-from jobrunner.shuffle.files.runs import RowsRun
 from jobrunner.shuffle.kernels.columns import make_rows, value_column
-from jobrunner.shuffle.kernels.sorting import sort_order
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import write_partitions
 from jobrunner.shuffle.timing import phase, stopwatch
 from jobrunner.spec.column_types import NO_PAIRS, is_row_schema
+from jobrunner.spec.plan_values import OutputPlan
 
 _NOTHING: Any = object()
 _SYNCS_MAX = 8  # Finished parts that are synced in the background while the next one is written.
 _NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
-_NAMED_KEY = ""  # In a side partition. It sorts before the keys of bad records, which are their positions.
+_SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
 Chunk = Any  # A list of captured rows, an Arrow table, or a Parcel.
 
@@ -93,6 +94,11 @@ class NamedRows:
                 batches = [pa.RecordBatch.from_struct_array(column) for column in capture_table(row)]
             self._pass_on(name, *batches)
 
+    def write_reserved(self, name: str, rows: list[dict[str, Any]]) -> None:
+        """Add captured rows to an output that user code cannot name. Raises BadOutput, OSError."""
+        for start in range(0, len(rows), _NAMED_ROWS):
+            self._store(name, rows[start : start + _NAMED_ROWS])
+
     def flush(self) -> None:
         """Pass on the remaining rows. Raises any earlier error again, in case user code caught it."""
         if self._error is not None:
@@ -131,35 +137,27 @@ def _naming(name: str) -> Any:
 
 
 class SidePartitions:
-    """The named outputs and bad records of an attempt that writes a block file. They follow its other partitions."""
+    """The named outputs of an attempt that writes a block file. They follow its other partitions."""
 
     def __init__(self, plan: JobPlan, start: Start, task: Task) -> None:
         self._stage = plan.stage(start.attempt.stage)
         self._partition = start.attempt.partition
-        self._count = self._stage.side_partitions or int(plan.input.keeps_bad_records)
+        self._count = self._stage.side_partitions
         self._spool = Spool(_workspace(task))
         self._positions = list[int]()
         self.named = NamedRows(task, plan.named_outputs if self._stage.side_partitions else (), self._store)
 
     def _store(self, name: str, chunk: Chunk) -> None:
-        self._positions.append(self._spool.add(make_rows(encode_keys([_NAMED_KEY]), value_column([(name, chunk)]))))
+        self._positions.append(self._spool.add(make_rows(encode_keys([_SIDE_KEY]), value_column([(name, chunk)]))))
 
-    def partitions(self, bad_lines: Sequence[tuple[str, str]] = ()) -> tuple[list[Iterable[Any]], bool]:
-        """Return the sorted batches of each side partition, and whether there are any.
-
-        All bad records go to the first partition, which writes them to one file in the order of their keys.
-        """
+    def partitions(self) -> tuple[list[Iterable[Any]], bool]:
+        """Return the sorted batches of each side partition, and whether there are any."""
         self.named.flush()
         partitions: list[Iterable[Any]] = [() for _ in range(self._count)]
         if self._positions:
             tables = map(self._spool.read, self._positions)
             partitions[self._partition % self._count] = chain.from_iterable(table.to_batches() for table in tables)
-        if bad_lines:
-            keys, values = zip(*bad_lines, strict=True)
-            rows = make_rows(encode_keys(list(keys)), value_column(list(values)))
-            run = RowsRun(rows, sort_order(rows.column("key")), self._stage.shuffle)
-            partitions[0] = chain(partitions[0], run.batches())
-        return partitions, bool(self._positions or bad_lines)
+        return partitions, bool(self._positions)
 
 
 class FinalOutputs:
@@ -180,8 +178,7 @@ class FinalOutputs:
         self._stage = plan.stage(start.attempt.stage)
         self._output = plan.output_of(start.attempt)
         self._buffers: dict[str, RowBuffer] = {}
-        self._bad_file: OutputWriter | None = None
-        self._named = NamedRows(task, plan.named_outputs, self._add_named)
+        self.named = NamedRows(task, plan.named_outputs, self._add_named)
 
     # --- the result ---
 
@@ -267,22 +264,14 @@ class FinalOutputs:
     def _store_result(self, buffer: RowBuffer) -> None:
         self._write_parts(self._stage.output, buffer)
 
-    # --- named outputs and bad records ---
+    # --- named outputs ---
 
     def write_side_partition(self, pairs: Iterable[tuple[str, Any]]) -> None:
         """Write what `SidePartitions` or `_RegroupedOutputs` of the previous stage have stored."""
-        for key, value in pairs:
-            if key == _NAMED_KEY:
-                with _naming(value[0]):
-                    self._add_named(*value[:2])
-            else:
-                self.write_bad_record(value, part=0)
+        for _, (name, chunk, *_) in pairs:
+            with _naming(name):
+                self._add_named(name, chunk)
             self._task.progress()
-
-    def write_bad_record(self, line: str, *, part: int) -> None:
-        if self._bad_file is None:
-            self._bad_file = self._files.create(f"{BAD_RECORDS}/{part_name(part, '.jsonl')}", BAD_RECORDS)
-        self._bad_file.write(f"{line}\n".encode(), 1)
 
     def _add_named(self, name: str, chunk: Chunk) -> None:
         if name not in self._buffers:
@@ -300,7 +289,7 @@ class FinalOutputs:
 
     def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> OutputDone | MapDone:
         """Write the named outputs, make all files durable, and return the attempt's report."""
-        self._named.flush()
+        self.named.flush()
         for name, buffer in self._buffers.items():
             if buffer.records:
                 with _naming(name):
@@ -319,8 +308,15 @@ class FinalOutputs:
 
     # --- part files ---
 
+    def _row_output(self, name: str) -> OutputPlan:
+        """Return the plan with which the rows of an output are written. Raises BadOutput."""
+        if name == BAD_RECORDS:
+            format = KeptRecordFormat()
+            return msgspec.structs.replace(self._plan.output, format=format, extension=format.extension)
+        return row_output(self._plan.outputs.get(name, self._plan.output))
+
     def _buffer(self, name: str, schema: str) -> RowBuffer:
-        format = row_output(self._plan.outputs.get(name, self._plan.output)).format
+        format = self._row_output(name).format
         bytes_max = self._stage.shuffle.buffer_bytes // (2 + len(self._plan.named_outputs))
         return self._storage.buffer_rows(
             self._plan, self._start, name,
@@ -331,12 +327,12 @@ class FinalOutputs:
         """Create a part. In a job with several outputs, it is in its output's subdirectory."""
         plan = self._plan
         number = plan.part_number(self._start.attempt, name)
-        return self._files.create(
-            f"{name + '/' if plan.outputs else ''}{directory}{part_name(number, extension)}", name
-        )
+        if plan.outputs or name == BAD_RECORDS:
+            directory = f"{name}/{directory}"
+        return self._files.create(directory + part_name(number, extension), name)
 
     def _write_parts(self, name: str, buffer: RowBuffer) -> None:
-        output = row_output(self._plan.outputs.get(name, self._plan.output))
+        output = self._row_output(name)
         schema = buffer.file_schema()
         syncs = deque[Future[None]]()
         with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread unless there are partitions.
@@ -345,7 +341,8 @@ class FinalOutputs:
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
                     deque(map(writer.write_batch, batches), 0)
                 file.records = writer.records
-                if not number:  # They hold for all of the attempt's parts.
+                # The first part has the types of all the attempt's parts. Bad records have none to agree on.
+                if number == 0 and name != BAD_RECORDS:
                     file.schema = buffer.schema
                     file.types = buffer.types
                 if len(syncs) >= _SYNCS_MAX:
@@ -363,7 +360,7 @@ class _RegroupedOutputs(FinalOutputs):
         self._buffers[self._stage.output] = buffer
 
     def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> MapDone:
-        self._named.flush()
+        self.named.flush()
         attempt = self._start.attempt
         token = self._start.token
         stage = self._stage
@@ -377,7 +374,7 @@ class _RegroupedOutputs(FinalOutputs):
             for name, writers in regrouped.items():
                 with _naming(name):
                     for parcel in next(writers):  # The number makes the digest depend on the order.
-                        yield make_rows(encode_keys([_NAMED_KEY]), value_column([(name, parcel, next(numbers))]))
+                        yield make_rows(encode_keys([_SIDE_KEY]), value_column([(name, parcel, next(numbers))]))
 
         path = block_path(self._blocks, attempt, token)
         partitions = (next_partition() for _ in range(stage.tasks))

@@ -47,21 +47,13 @@ def _limits(plan: JobPlan, run: ipc.ExecuteAttempt) -> ShufflePlan:
     return plan.stage(start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage).shuffle
 
 
-def _reads_side_partition(plan: JobPlan, run: ipc.ExecuteAttempt) -> bool:
-    """Return whether an attempt belongs to a side stage, or is the extra reduce task that writes bad records."""
-    stage = plan.stage(run.start.attempt.stage)
-    return stage.is_side or (plan.input.keeps_bad_records and run.start.attempt.partition == stage.shuffle.reducers)
-
-
 def _write_side_partition(
     run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
 ) -> OutputDone | MapDone:
-    """Write rows and bad records from the previous stage. Raises BadOutput, LostOutput, OSError."""
+    """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
-    first_partition = 0
-    if stage.is_side:
-        first_partition = plan.stage(stage.edges[0].source).side_partitions
-    fetched = fetch_input(run, stage.shuffle, task, first_partition=first_partition)
+    parent = plan.stage(stage.edges[0].source)
+    fetched = fetch_input(run, stage.shuffle, task, first_partition=parent.first_side_partition)
     on_fetched()
     stopwatch.switch("reduce")
     with open_outputs(plan, run, task, storage) as outputs:
@@ -88,7 +80,7 @@ def run_reduce(
     scratch = Path(run.scratch)
     task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress, plan=plan)
     try:
-        if _reads_side_partition(plan, run):
+        if plan.stage(run.start.attempt.stage).is_side:
             with running(task):  # A custom format may use task() and param().
                 return _write_side_partition(run, plan, task, on_fetched, storage)
         fetched = fetch_input(run, _limits(plan, run), task)

@@ -87,7 +87,7 @@ class InputPlan(InputSection, frozen=True):
 
     @property
     def keeps_bad_records(self) -> bool:
-        """True if map output has an extra partition for bad records."""
+        """True if the job writes bad records to its output."""
         return "keep" in (self.bad_records, self.on_error)
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk, PosixDisk
-from jobrunner.commit.directory.paths import BAD_RECORDS
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import StorageFailed
 from jobrunner.formats.textual.text import Text
 from jobrunner.ids import Token, job_id_from_number
+from jobrunner.protocol.values import BAD_RECORDS
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
 from jobrunner.spec.settings import OutputSection

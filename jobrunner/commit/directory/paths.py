@@ -30,10 +30,10 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import JobId, parse_job_id
+from jobrunner.protocol.values import BAD_RECORDS
 from jobrunner.storage.urls import local_path
 
 SUCCESS = "_SUCCESS"
-BAD_RECORDS = "_bad_records"  # Name of the output, and of its subdirectory, that holds skipped records.
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.
 HIDDEN_SUFFIX = ".jr"
 _SEPARATOR = "~"  # Replaces the slash in staged names. Only partitions contain it, so staged names cannot collide.

@@ -382,8 +382,6 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.hash_version, shuffle.cuts, shuffle.sort_values),
     }
-    if stage.kind is TaskKind.REDUCE or not stage.final:  # Kept bad records are an extra partition of the shuffle.
-        parts["the policy for bad records"] = digest(plan.input.keeps_bad_records)
     if stage.reads_splits:
         given = plan.sources[source]
         parts["an option of the input format"] = digest(describe_format(given.format))

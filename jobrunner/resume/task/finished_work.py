@@ -23,14 +23,14 @@ from msgspec.structs import replace
 import jobrunner
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.commit.directory.paths import BAD_RECORDS, part_name
+from jobrunner.commit.directory.paths import part_name
 from jobrunner.errors import CorruptData, StorageFailed
 from jobrunner.formats.binary.whole_files import Files
 from jobrunner.functions.pickling import order_classes
 from jobrunner.functions.random_numbers import drawn_generators
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import PREFIX
-from jobrunner.protocol.values import WARNING_PREFIX, OutputFile, TaskKind
+from jobrunner.protocol.values import WARNING_PREFIX, OutputFile
 from jobrunner.protocol.worker import MapDone, MapOutputs, OutputDone, Start
 from jobrunner.resume import records, retention
 from jobrunner.resume.records import Environment, FinishedTask, digest, encode_records
@@ -288,10 +288,8 @@ class _Attempt(TaskStorage):
 
     def _renumbered(self, file: OutputFile) -> str:
         """Return the name that this attempt gives to an earlier one's file."""
-        attempt = self._start.attempt
-        if file.output == BAD_RECORDS and self._start.kind is TaskKind.REDUCE:  # The job has only this one.
-            return file.file
-        return _PART_NUMBER.sub(part_name(self._plan.part_number(attempt, file.output), ""), file.file, count=1)
+        number = self._plan.part_number(self._start.attempt, file.output)
+        return _PART_NUMBER.sub(part_name(number, ""), file.file, count=1)
 
     @property
     def _block(self) -> str:

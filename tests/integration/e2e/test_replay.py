@@ -103,7 +103,7 @@ def test_task_that_writes_bad_records_can_be_replayed(cluster: LocalCluster, tmp
     """Its file is in a subdirectory of the output, which once caused a traceback."""
     (tmp_path / "poison-map").touch()
     attempt = fail(cluster, tmp_path, "reduce", replace(JOB, on_error="keep"))
-    last = attempt.replace("/reduce/0/", "/reduce/1/")
+    last = attempt.replace("/reduce/0/", "/map.named/0/")
     found = replay(last, "--dir", cluster.directory, "--output", tmp_path / "part")
     assert found.returncode == 0, found.stderr
     assert '"record":"bad c"' in (tmp_path / "part" / "_bad_records" / "part-00000.jsonl").read_text()

@@ -53,12 +53,12 @@ def read(
         for row in some.to_pylist()
     ]
     assert rows == ([{"line": line} for line in records] if isinstance(shape, Text) else records)
-    assert bad.lines() == bad_of_batches.lines()
+    assert bad.rows() == bad_of_batches.rows()
     for record, place in zip(records, placed, strict=True) if plain else ():
         assert place is not None
         value = record if isinstance(record, str) else str(next(iter(record.values())))
         assert value.encode() in data[place.offset : place.offset + len(value) + 20], (record, place)
-    return records, [json.loads(line) for _, line in bad.lines()]
+    return records, [json.loads(row["json"]) for row in bad.rows()]
 
 
 def test_rows_with_wrong_field_count_are_skipped(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ def test_non_json_record_is_kept_as_repr() -> None:
     bad = BadRecords(InputPlan(Parquet(), errors="strict", line_bytes_max=0, on_error="keep"))
     for number, record in enumerate([{"a": "\udcff"}, "\udcff", {"a": 1 << 70, "b": {1, 2}}]):
         bad.unmapped(RecordPosition("a.parquet", number), record, "ValueError: no")
-    records = [json.loads(line)["record"] for _, line in bad.lines()]
+    records = [json.loads(row["json"])["record"] for row in bad.rows()]
     assert records[0] == "{'a': '\\udcff'}" and records[1] == "\\udcff" and "1180591620717411303424" in str(records[2])
 
 
@@ -188,7 +188,7 @@ def test_line_numbers_continue_across_blocks(tmp_path: Path) -> None:
     bad = BadRecords(InputPlan(Text(), errors="strict", line_bytes_max=0, on_error="keep"))
     for line in (30_000, 50_000):
         bad.unmapped(RecordPosition(str(path), 100 + 30_000 + (line - 30_000) * 100), "", "no")
-    assert [json.loads(line)["line"] for _, line in bad.lines()] == [30_002, 50_002]
+    assert [json.loads(row["json"])["line"] for row in bad.rows()] == [30_002, 50_002]
 
 
 @pytest.mark.parametrize("header", [b'id,"na"me', b"id,gr\xf6\xdfe"])

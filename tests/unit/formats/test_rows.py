@@ -499,6 +499,21 @@ def test_named_outputs_together_with_bad_records(tmp_path: Path, reduce: Any) ->
     assert json.loads(kept.read_text())["record"] == "bad"
 
 
+def test_bad_records_need_one_side_task_and_leave_the_layout(tmp_path: Path) -> None:
+    job = jr.Job(map=by_day_and_shop, reduce=daily, output_format="jsonl", on_error="keep")
+    result = job.run(items=["bad", "x", "bad"], output=tmp_path / "out", inline=True, mappers=3, reducers=2)
+    manifest = jr.open_output(result.output).manifest
+    assert sorted(os.listdir(result.output)) == ["_SUCCESS", "_bad_records", "part-00000.jsonl", "part-00001.jsonl"]
+    assert [(part.name, part.records) for part in manifest.bad_records] == [("_bad_records/part-00000.jsonl", 2)]
+    assert [schema.output for schema in manifest.row_schemas] == ["main"] and verify_output(result.output).ok
+
+
+def test_bad_records_cannot_be_named_by_user_code() -> None:
+    job = jr.Job(map=lambda line: jr.named_output("_bad_records").write({"json": line}), on_error="keep")
+    with pytest.raises(jr.TaskError, match="found '_bad_records', allowed: none"):
+        run_inline(job, ["a"])
+
+
 def test_inline_run_has_side_stages(tmp_path: Path) -> None:
     job = jr.Job(map=noting_map, reduce=jr.Sum(), outputs={"seen": "jsonl"})
     result = job.run(items=["a", "a"], output=tmp_path / "out", inline=True)

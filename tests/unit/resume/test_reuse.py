@@ -614,7 +614,8 @@ def test_bad_records_of_reused_maps_reach_the_output(project: Project) -> None:
     project.write("in/1.txt", "a 1\nb oops\n")
     fail_in_reduce(project, "reduce=total", "reduce=total, on_error='keep'")
     outcome = project.resume()
-    assert outcome.reused == ALL_MAPS and b"oops" in outcome.files["out/_bad_records/part-00000.jsonl"]
+    assert outcome.reused == ALL_MAPS | {"map.named": 0}
+    assert b"oops" in outcome.files["out/_bad_records/part-00000.jsonl"]
 
 
 def test_total_order_keeps_its_cut_points(project: Project) -> None:

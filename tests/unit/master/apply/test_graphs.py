@@ -31,6 +31,11 @@ def test_error_names_invalid_stage_of_graph(stages: list[StageSpec], message: st
         check_graph(stages)
 
 
+def test_side_stage_has_its_own_partitions() -> None:
+    side = replace(stage("side", 1, ("a", SHUFFLE), output="main"), is_side=True)
+    check_graph([SOURCE, stage("b", 2, ("a", SHUFFLE), output="main"), side])
+
+
 def test_stage_waits_for_all_parents() -> None:
     cluster = Chain(diamond(2, 2))
     cluster.end("source")
