@@ -19,6 +19,10 @@ try:
 except ImportError:  # The private module may move between pyarrow versions.
     from pyarrow.acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
 
+Integers = np.ndarray[Any, np.dtype[np.signedinteger[Any]]]  # Indices, offsets, lengths or counts.
+Words = np.ndarray[Any, np.dtype[np.uint64]]
+Bytes = np.ndarray[Any, np.dtype[np.uint8]]  # A flat buffer, or a matrix with one row per value.
+
 NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
 _BYTES_MAX = (1 << 31) - 1  # Per column.
@@ -28,13 +32,13 @@ _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")
 _TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
 
 
-def number_column(values: Any) -> Any:
+def number_column(values: np.ndarray) -> pa.Array:
     """Wrap a numpy array (int32, int64, uint64 or float64) as a zero-copy column."""
     values = np.ascontiguousarray(values)
     return pa.Array.from_buffers(_TYPES[values.dtype], len(values), [None, pa.py_buffer(values)])
 
 
-def copy_cells(source: Any, target: Any) -> Any:
+def copy_cells(source: Bytes, target: Bytes) -> Bytes:
     """Copy a byte matrix into another of the same shape, and return that. Each row of both must be contiguous.
 
     numpy copies rows with gaps between them twice as fast if each is a single element.
@@ -45,7 +49,7 @@ def copy_cells(source: Any, target: Any) -> Any:
     return target
 
 
-def text_column(values: Sequence[str | None]) -> Any:
+def text_column(values: Sequence[str | None]) -> pa.Array:
     """Convert strings to a string column.
 
     Lone surrogates, which represent undecodable bytes, are encoded like other code points, as in the shuffle.
@@ -59,10 +63,12 @@ def text_column(values: Sequence[str | None]) -> Any:
         valid = pa.py_buffer(np.packbits(~missing, bitorder="little"))
         texts = [value or "" for value in values]
         joined = "".join(texts)
-    parts = texts if joined.isascii() else [text.encode("utf-8", "surrogatepass") for text in texts]
+    parts: Sequence[str | bytes] = texts  # An ASCII string has as many bytes as characters.
+    if not joined.isascii():
+        parts = [text.encode("utf-8", "surrogatepass") for text in texts]
     ends = np.zeros(len(values) + 1, np.int64)
     np.cumsum(np.fromiter(map(len, parts), np.int64, len(values)), out=ends[1:])
-    if ends[-1] >= 1 << 31:
+    if ends[-1] > _BYTES_MAX:
         raise pa.ArrowCapacityError(f"{ends[-1]} bytes in one column")
     data = pa.py_buffer(joined.encode("utf-8", "surrogatepass"))
     return pa.Array.from_buffers(pa.string(), len(values), [valid, pa.py_buffer(ends.astype(np.int32)), data])
@@ -72,7 +78,7 @@ class NoPythonValue(ValueError):
     """A value has no Python equivalent, such as a nanosecond timestamp or a date after the year 9999."""
 
 
-def python_values(column: Any) -> list[Any]:
+def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """Convert a column to Python values. Raises NoPythonValue.
 
     The result does not depend on whether pandas is installed, although pyarrow would use it for nanoseconds.
@@ -91,7 +97,7 @@ def python_values(column: Any) -> list[Any]:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
 
 
-def _moments(column: Any) -> list[Any] | None:
+def _moments(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
     """Convert dates or timestamps as `to_pylist` does, which is 20 times slower. Return None to fall back to it."""
     kind = column.type
     is_date = pa.types.is_date32(kind)
@@ -101,8 +107,12 @@ def _moments(column: Any) -> list[Any] | None:
         present = column.drop_null()
     else:
         present = column
-    numbers = numbers_of(present.cast(pa.int32() if is_date else pa.int64()))
-    unit = "D" if is_date else kind.unit
+    if is_date:
+        numbers = numbers_of(present.cast(pa.int32()))
+        unit = "D"
+    else:
+        numbers = numbers_of(present.cast(pa.int64()))
+        unit = kind.unit
     first, end = np.array([_FIRST_DAY, _END_DAY], f"M8[{unit}]").view(np.int64)
     if numbers.min() < first or numbers.max() >= end:  # numpy would return integers.
         return None
@@ -111,7 +121,8 @@ def _moments(column: Any) -> list[Any] | None:
         values = numbers.astype(f"M8[{unit}]").tolist()
     else:
         in_utc = map(_EPOCH.__add__, numbers.astype(f"m8[{unit}]").tolist())
-        values = list(map(datetime.astimezone, in_utc, repeat(present[0].as_py().tzinfo)))
+        zone = present[0].as_py().tzinfo
+        values = list(map(datetime.astimezone, in_utc, repeat(zone)))
     if column.null_count:
         rest = iter(values)
         return [next(rest) if is_valid else None for is_valid in numbers_of(column.is_valid()).tolist()]
@@ -130,24 +141,27 @@ def from_numpy(value: Any) -> Any:
         fields = (value[name] for name in dtype.names)
         return tuple(from_numpy(field) if isinstance(field, NUMPY) else field for field in fields)
     if dtype.kind in "mM":
-        if np.datetime_data(dtype)[0] in ("ns", "ps", "fs", "as"):
+        unit, _ = np.datetime_data(dtype)
+        if unit in ("ns", "ps", "fs", "as"):
             value = _narrowed(value, f"{dtype.kind}8[us]", "Python's times have microseconds")
         if int in set(map(type, np.ravel(value).tolist())):
             raise NoPythonValue(f"Python has no type for a value of this {dtype}")
-    elif dtype.char in "gG":
-        value = _narrowed(value, "float64" if dtype.char == "g" else "complex128", "Python's floats have 64 bits")
+    elif dtype.char == "g":  # A long double.
+        value = _narrowed(value, "float64", "Python's floats have 64 bits")
+    elif dtype.char == "G":  # A complex number of long doubles.
+        value = _narrowed(value, "complex128", "Python's floats have 64 bits")
     return value.tolist()
 
 
 def _narrowed(value: Any, dtype: str, reason: str) -> Any:
     """Cast a numpy scalar or array. Raises NoPythonValue if the cast is lossy."""
     narrow = value.astype(dtype)
-    if np.any((narrow != value) & (value == value)):
+    if np.any((narrow != value) & (value == value)):  # A NaN or NaT loses nothing.
         raise NoPythonValue(f"{reason}; round it with .astype({dtype!r})")
     return narrow
 
 
-def _with_surrogates(scalar: Any) -> Any:
+def _with_surrogates(scalar: pa.Scalar) -> object:
     """Convert a scalar to Python, preserving the lone surrogates encoded by `text_column`."""
     if not scalar.is_valid:
         return None
@@ -161,7 +175,7 @@ def _with_surrogates(scalar: Any) -> Any:
 
 
 @cache
-def in_microseconds(kind: Any) -> Any:
+def in_microseconds(kind: pa.DataType) -> pa.DataType:
     """Return the type with nanosecond units replaced by microseconds, recursively."""
     if pa.types.is_timestamp(kind) and kind.unit == "ns":
         return pa.timestamp("us", kind.tz)
@@ -185,13 +199,13 @@ def in_microseconds(kind: Any) -> Any:
     return kind
 
 
-def numbers_of(column: Any) -> Any:
+def numbers_of(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
     """Return a column without nulls as a numpy array: zero-copy for numbers, and as uint8 for booleans."""
     if isinstance(column, pa.ChunkedArray):
-        if column.num_chunks != 1:
-            column = pa.concat_arrays(column.chunks)
-        else:
+        if column.num_chunks == 1:
             column = column.chunk(0)
+        else:
+            column = pa.concat_arrays(column.chunks)
     assert not column.null_count, column.type
     data = column.buffers()[1]
     if pa.types.is_boolean(column.type):
@@ -199,11 +213,13 @@ def numbers_of(column: Any) -> Any:
         packed = np.frombuffer(data or b"", np.uint8)[byte:]
         return np.unpackbits(packed, count=bit + len(column), bitorder="little")[bit:]
     kind = numpy_type(column.type)
-    return np.frombuffer(data or b"", kind, len(column) if data else 0, column.offset * kind.itemsize if data else 0)
+    if not data:
+        return np.frombuffer(b"", kind)
+    return np.frombuffer(data, kind, len(column), column.offset * kind.itemsize)
 
 
 @cache
-def numpy_type(kind: Any) -> Any:
+def numpy_type(kind: pa.DataType) -> np.dtype:
     """Return the numpy dtype for a numeric Arrow type. Before pyarrow 26, `to_pandas_dtype` imports pandas."""
     if pa.types.is_floating(kind):
         return np.dtype(f"float{kind.bit_width}")
@@ -211,7 +227,7 @@ def numpy_type(kind: Any) -> Any:
     return np.dtype(str(kind))
 
 
-def cast_bytes(column: Any, kind: Any) -> Any:
+def cast_bytes(column: pa.Array, kind: pa.DataType) -> pa.Array:
     """Cast a string or binary column to pa.string() or pa.binary(). pyarrow 17 cannot cast view types."""
     try:
         return column.cast(kind)
@@ -221,7 +237,7 @@ def cast_bytes(column: Any, kind: Any) -> Any:
         return pa.array(column.to_pylist(), kind)
 
 
-def binary_column(values: Sequence[bytes], kind: Any = _BINARY) -> Any:
+def binary_column(values: Sequence[bytes], kind: pa.DataType = _BINARY) -> pa.Array:
     """Convert byte strings to a pa.binary() or pa.large_binary() column."""
     ends = np.zeros(len(values) + 1, np.int64)
     np.cumsum(np.fromiter(map(len, values), np.int64, len(values)), out=ends[1:])
@@ -232,27 +248,29 @@ def binary_column(values: Sequence[bytes], kind: Any = _BINARY) -> Any:
     return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(ends), pa.py_buffer(b"".join(values))])
 
 
-def binary_scalar(value: bytes, kind: Any = _BINARY) -> Any:
+def binary_scalar(value: bytes, kind: pa.DataType = _BINARY) -> pa.Scalar:
     """Convert bytes to an Arrow scalar for use in compute functions."""
     return binary_column([value], kind)[0]
 
 
 @lru_cache(maxsize=64)
-def text_scalar(value: str) -> Any:
+def text_scalar(value: str) -> pa.Scalar:
     """Convert a string to an Arrow scalar for use in compute functions."""
     return binary_column([value.encode()]).cast(pa.string())[0]
 
 
-def aggregate(table: Any, aggregates: Sequence[tuple[str, str]], keys: Sequence[str] = ("key",)) -> Any:
+def aggregate(table: pa.Table, aggregates: Sequence[tuple[str, str]], keys: Sequence[str] = ("key",)) -> pa.Table:
     """Group by the columns `keys` and return one row per group, in unspecified order.
 
     `aggregates` lists (column, function) pairs, each of which produces a column named `column_function`. The pair ("",
     "count_all") counts the rows of each group into the column `count_all`.
     """
-    wanted = [
-        ([column] if column else [], f"hash_{function}", None, f"{column}_{function}" if column else function)
-        for column, function in aggregates
-    ]
+    wanted = []
+    for column, function in aggregates:
+        if column:
+            wanted.append(([column], f"hash_{function}", None, f"{column}_{function}"))
+        else:
+            wanted.append(([], f"hash_{function}", None, function))
     steps = [
         Declaration("table_source", TableSourceNodeOptions(table)),
         Declaration("aggregate", AggregateNodeOptions(wanted, keys=list(keys))),

@@ -17,7 +17,7 @@ MSGPACK_INTEGERS = range(-(1 << 63), 1 << 64)
 class BigIntegerEncoder:
     """A msgpack encoder that supports big integers, with no overhead for values that contain none."""
 
-    def __init__(self, enc_hook: Callable[[Any], Any] | None = None) -> None:
+    def __init__(self, enc_hook: Callable[[Any], object] | None = None) -> None:
         self._hook = enc_hook
         self._encoder = msgspec.msgpack.Encoder(enc_hook=enc_hook)
 
@@ -35,7 +35,7 @@ class BigIntegerEncoder:
         except OverflowError:
             self._encoder.encode_into(self._with_text(value), buffer, offset)
 
-    def _with_text(self, value: Any) -> Any:
+    def _with_text(self, value: object) -> object:
         """Return `value` with big integers replaced by strings. Only containers that hold one are copied."""
         try:
             self._encoder.encode(value)

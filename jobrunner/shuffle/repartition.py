@@ -9,13 +9,16 @@ Submitters import this module, so it must not import pyarrow or numpy at the top
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import streams
 from jobrunner.functions.total_order import CUT_BYTES_MAX, cut_points
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 _TASK_KEYS = 512  # A sample has between this many keys and twice as many, unless there are fewer rows.
 _STAGE_KEYS = 8_192
@@ -27,7 +30,7 @@ class ForwardRows(msgspec.Struct, frozen=True):
 
     by_range: bool = False
 
-    def __call__(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
         return batches
 
 
@@ -37,10 +40,10 @@ class SampleKeys(msgspec.Struct, frozen=True):
 
     is_composite: bool  # The rows are those of Distinct().
 
-    def __call__(self, batches: Iterator[Any]) -> Iterator[tuple[bytes, int]]:
+    def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator[tuple[bytes, int]]:
         from jobrunner.shuffle.kernels.columns import key_prefixes
 
-        sample = list[bytes]()
+        sample: list[bytes] = []
         stride = 1
         seen = 0
         for rows in batches:
@@ -50,8 +53,9 @@ class SampleKeys(msgspec.Struct, frozen=True):
                 keys = rows.column("key")
             while (seen + len(keys)) // stride > 2 * _TASK_KEYS:
                 sample = sample[::2]
-                stride = 2 * stride
-            sample += [keys[row].as_py()[:CUT_BYTES_MAX] for row in range(-seen % stride, len(keys), stride)]
+                stride *= 2
+            first = -seen % stride  # The sample has every row of the task whose number is a multiple of `stride`.
+            sample += [keys[row].as_py()[:CUT_BYTES_MAX] for row in range(first, len(keys), stride)]
             seen += len(keys)
         yield from ((key, stride) for key in sample)
 
@@ -59,15 +63,16 @@ class SampleKeys(msgspec.Struct, frozen=True):
 @streams("groups")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
-    sample = list[bytes]()
+    sample: list[bytes] = []
     stride = 1
     seen = 0
     for key, weights in groups:
         seen += sum(weights)
         while seen // stride > 2 * _STAGE_KEYS:
             sample = sample[::2]
-            stride = 2 * stride
-        sample += [key] * (-(-seen // stride) - len(sample))
+            stride *= 2
+        wanted = (seen + stride - 1) // stride
+        sample += [key] * (wanted - len(sample))
     yield from ((key, None) for key in sample)
 
 

@@ -10,9 +10,11 @@ time; other threads do not use it. Timings are reported with the attempt's count
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TypeVar
 
 from jobrunner.protocol.client import PREFIX
+
+Batch = TypeVar("Batch")
 
 
 class Stopwatch:
@@ -27,7 +29,8 @@ class Stopwatch:
         """Reset the stopwatch and start timing a new attempt in this phase."""
         self._spent = {}
         self._bytes = {}
-        self._name, self._since = name, self._clock()
+        self._name = name
+        self._since = self._clock()
 
     def switch(self, name: str) -> str:
         """Switch to this phase and return the previous one."""
@@ -68,7 +71,7 @@ def phase(name: str) -> Iterator[None]:
         stopwatch.switch(before)
 
 
-def phased(name: str, batches: Iterable[Any]) -> Iterator[Any]:
+def phased(name: str, batches: Iterable[Batch]) -> Iterator[Batch]:
     """Forward batches, attributing the time spent producing each one to this phase."""
     source = iter(batches)
     while True:

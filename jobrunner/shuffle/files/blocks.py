@@ -135,8 +135,18 @@ class PartitionFile:
         input_digest: int = 0,
     ) -> int:
         """Append the index, rename the file to `path` and return its size in bytes."""
-        columns = self.offsets, self.lengths, self.rows, self.checksums
-        index = BlockIndex(attempt, token, digest, *columns, counters or {}, input_digest, self.peaks)
+        index = BlockIndex(
+            attempt=attempt,
+            token=token,
+            digest=digest,
+            offsets=self.offsets,
+            lengths=self.lengths,
+            rows=self.rows,
+            checksums=self.checksums,
+            counters=counters or {},
+            input_digest=input_digest,
+            peaks=self.peaks,
+        )
         size = self._position + self._file.write(_encode_index(index, self._position))
         self._file.close()
         failpoint("map.block.temp")
@@ -164,7 +174,8 @@ def adopt_block(copy: Path, path: Path, report: MapDone) -> int:
     index = msgspec.structs.replace(index, attempt=report.attempt, token=report.token, counters=report.counters)
     with open(copy, "r+b") as file:
         end = file.seek(index.offsets[-1] + index.lengths[-1])
-        size = file.truncate(end + file.write(_encode_index(index, end)))
+        index_bytes = file.write(_encode_index(index, end))
+        size = file.truncate(end + index_bytes)
     os.replace(copy, path)
     return size
 

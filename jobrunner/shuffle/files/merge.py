@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from jobrunner.encoding.arrow import numbers_of
@@ -28,7 +28,7 @@ from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.system.files import make_directories
 
 
-def merge_batches(runs: Sequence[Run]) -> Iterator[Any]:
+def merge_batches(runs: Sequence[Run]) -> Iterator[pa.RecordBatch]:
     """Merge sorted runs into one sorted stream of non-empty batches, whose value types may differ.
 
     Holds two batches per run in memory and opens all runs at once; use `merge_all` for many runs.
@@ -53,8 +53,8 @@ class _Head:
 
     def __init__(self, run: Run) -> None:
         self.source = run.batches()
-        self.batch: Any = next(self.source, None)
-        self.ahead: Any = next(self.source, None)
+        self.batch: pa.RecordBatch = next(self.source, None)
+        self.ahead: pa.RecordBatch | None = next(self.source, None)
         self._open()
 
     def _open(self) -> None:
@@ -64,7 +64,7 @@ class _Head:
             self._words = first_words(self._keys)
             self.last: bytes = self._keys[len(self._keys) - 1].as_py()
 
-    def before(self, bound: bytes, word: Any, *, equal: bool) -> int:
+    def before(self, bound: bytes, word: np.uint64, *, equal: bool) -> int:
         """Count the remaining rows less than `bound`, or less than or equal to it if `equal`.
 
         `word` is the first word of `bound`. Only rows with the same first word are converted to Python objects.
@@ -73,22 +73,25 @@ class _Head:
         if start == len(self._words) or self._words[start] != word:
             return start - self._row
         stop = start + int(self._words[start:].searchsorted(word, "right"))
-        return (bisect_right if equal else bisect_left)(_Keys(self._keys), bound, start, stop) - self._row
+        if equal:
+            return bisect_right(_Keys(self._keys), bound, start, stop) - self._row
+        return bisect_left(_Keys(self._keys), bound, start, stop) - self._row
 
-    def take(self, count: int) -> Any:
+    def take(self, count: int) -> pa.RecordBatch:
         """Return the next `count` rows."""
         first = self._row
-        self._row = self._row + count
+        self._row += count
         return self.batch.slice(first, count)
 
-    def rest(self) -> Any:
+    def rest(self) -> pa.RecordBatch:
         """Return the remaining rows of this batch."""
         return self.take(len(self._words) - self._row)
 
     def refill(self) -> bool:
         """Advance to the next batch if this one is exhausted. Return False at the end of the run."""
         if self._row == len(self._words):
-            self.batch, self.ahead = self.ahead, next(self.source, None)
+            self.batch = self.ahead
+            self.ahead = next(self.source, None)
             self._open()
         return self.batch is not None
 
@@ -96,7 +99,7 @@ class _Head:
 class _Keys:
     """A key column as a sequence for bisect. Only the rows that bisect accesses become Python objects."""
 
-    def __init__(self, column: Any) -> None:
+    def __init__(self, column: pa.Array) -> None:
         self.column = column
 
     def __len__(self) -> int:
@@ -107,7 +110,7 @@ class _Keys:
         return key
 
 
-def _take_safe(heads: list[_Head]) -> list[Any]:
+def _take_safe(heads: list[_Head]) -> list[pa.RecordBatch]:
     """Take from each run the rows that are known to precede all unread rows.
 
     The bound is the smallest last key of the current batches, among runs that have another batch. Rows equal to the
@@ -129,14 +132,15 @@ def _take_safe(heads: list[_Head]) -> list[Any]:
 
 def merge_all(
     runs: Sequence[Run], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
-) -> Iterator[Any]:
+) -> Iterator[pa.RecordBatch]:
     """Merge any number of runs, writing intermediate passes to `scratch`, which is created on demand.
 
     The fan-in is at most merge_runs_max, and lower if batches are large: one batch of each run must fit in
     `merge_bytes`. With `fold`, rows with equal keys are folded, so the resulting keys are distinct.
     """
     level = 0
-    while len(groups := list(_groups(runs, limits))) > 1:
+    groups = list(_groups(runs, limits))
+    while len(groups) > 1:
         make_directories(scratch, levels=2)  # <job>/<slot>
         merged: list[Run] = []
         for number, group in enumerate(groups):
@@ -144,10 +148,17 @@ def merge_all(
             merged.append(_write_run(path, group, limits, fold))
         _remove_pass(scratch, level - 1)
         runs = merged
-        level = level + 1
-    batches = merge_batches(runs)
-    yield from batches if fold is None else fold_batches(batches, fold)
+        groups = list(_groups(runs, limits))
+        level += 1
+    yield from _merge_and_fold(runs, fold)
     _remove_pass(scratch, level - 1)
+
+
+def _merge_and_fold(runs: Sequence[Run], fold: BuiltinReducer | None) -> Iterator[pa.RecordBatch]:
+    batches = merge_batches(runs)
+    if fold is None:
+        return batches
+    return fold_batches(batches, fold)
 
 
 def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]:
@@ -158,32 +169,38 @@ def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]
     start = 0
     size = 0
     for end, run in enumerate(runs):
-        size += run.peak or limits.batch_bytes
-        if end - start >= limits.merge_runs_max or (end - start >= 2 and size > limits.merge_bytes):
+        peak = run.peak or limits.batch_bytes
+        size += peak
+        count = end - start
+        if count >= limits.merge_runs_max or (count >= 2 and size > limits.merge_bytes):
             yield runs[start:end]
             start = end
-            size = run.peak or limits.batch_bytes
+            size = peak
     yield runs[start:]
 
 
 def _write_run(path: Path, group: Sequence[Run], limits: ShufflePlan, fold: BuiltinReducer | None) -> FileRun:
-    batches = merge_batches(group)
     with PartitionFile(path) as file:
-        write_partition(file, batches if fold is None else fold_batches(batches, fold), limits)
+        write_partition(file, _merge_and_fold(group, fold), limits)
         file.finish()
     return FileRun(path, file.offsets[0], file.lengths[0], file.peaks[0])
 
 
 def _remove_pass(scratch: Path, level: int) -> None:
-    for path in scratch.glob(f"merge-{level}-*.run") if level >= 0 else ():
+    if level < 0:
+        return
+    for path in scratch.glob(f"merge-{level}-*.run"):
         path.unlink()
 
 
-def fold_batches(batches: Iterable[Any], reducer: BuiltinReducer) -> Iterator[Any]:
+def fold_batches(batches: Iterable[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[pa.RecordBatch]:
     """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
-    held: Any = None  # Partial result of the last key, which may continue in the next batch.
+    held: pa.RecordBatch | None = None  # Partial result of the last key, which may continue in the next batch.
     for batch in batches:
-        rows = fold_sorted(batch if held is None else concat_rows([held, batch]), reducer)
+        if held is None:
+            rows = fold_sorted(batch, reducer)
+        else:
+            rows = fold_sorted(concat_rows([held, batch]), reducer)
         held = rows.slice(len(rows) - 1)
         if len(rows) > 1:
             yield rows.slice(0, len(rows) - 1)
@@ -191,7 +208,9 @@ def fold_batches(batches: Iterable[Any], reducer: BuiltinReducer) -> Iterator[An
         yield held
 
 
-def sort_group(limits: ShufflePlan, scratch: Path, key: Any, batches: Iterator[Any]) -> Iterator[list[Any]]:
+def sort_group(
+    limits: ShufflePlan, scratch: Path, key: object, batches: Iterator[pa.RecordBatch]
+) -> Iterator[list[object]]:
     """Yield the values of one key's rows, stably sorted, in lists. Raises BadValue.
 
     A group that is too large to hold as Python objects is sorted externally, in a subdirectory of `scratch`.
@@ -199,13 +218,14 @@ def sort_group(limits: ShufflePlan, scratch: Path, key: Any, batches: Iterator[A
     held = _take_bytes(batches, limits.buffer_bytes // 16)
     more = next(batches, None)
     if more is None:
-        yield sorted_values(key, list(chain.from_iterable(values_list(rows.column("value")) for rows in held)))
+        values = chain.from_iterable(values_list(rows.column("value")) for rows in held)
+        yield sorted_values(key, list(values))
         return
     batches = chain(held, [more], batches)
     zones = Zones()
     del held, more
 
-    def until_zones_are_mixed() -> Iterator[Any]:
+    def until_zones_are_mixed() -> Iterator[pa.RecordBatch]:
         for rows in batches:
             yield _keyed_by_value(key, rows.column("value"), zones)
             if zones.are_mixed:
@@ -221,7 +241,9 @@ def sort_group(limits: ShufflePlan, scratch: Path, key: Any, batches: Iterator[A
             yield values_list(rows.column("value"))
 
 
-def _sort_externally(batches: Iterator[Any], limits: ShufflePlan, directory: Path) -> Iterator[Any]:
+def _sort_externally(
+    batches: Iterator[pa.RecordBatch], limits: ShufflePlan, directory: Path
+) -> Iterator[pa.RecordBatch]:
     """Write all batches to a new directory as sorted runs, and return their lazy merge."""
     directory.mkdir()
     runs: list[Run] = []
@@ -232,7 +254,7 @@ def _sort_externally(batches: Iterator[Any], limits: ShufflePlan, directory: Pat
     return merge_all(runs, limits, directory)
 
 
-def _take_bytes(batches: Iterator[Any], bytes_max: int) -> list[Any]:
+def _take_bytes(batches: Iterator[pa.RecordBatch], bytes_max: int) -> list[pa.RecordBatch]:
     """Take batches until their size reaches `bytes_max`."""
     taken = []
     size = 0
@@ -244,7 +266,7 @@ def _take_bytes(batches: Iterator[Any], bytes_max: int) -> list[Any]:
     return taken
 
 
-def _keyed_by_value(key: Any, values: Any, zones: Zones) -> Any:
+def _keyed_by_value(key: object, values: pa.Array, zones: Zones) -> pa.RecordBatch:
     """Return rows whose keys are the canonical encodings of their values. Adds the values' zones to `zones`."""
     if values.type == ENCODED:
         return make_rows(values, values)

@@ -7,11 +7,12 @@ descriptors. Stored runs are Arrow IPC streams, with a new stream wherever the v
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 import pyarrow as pa
 
+from jobrunner.encoding.arrow import Integers
 from jobrunner.errors import CorruptData
 from jobrunner.shuffle.files.blocks import PartitionFile
 from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, rows_bytes
@@ -30,7 +31,7 @@ class Run(Protocol):
         """The size of the largest batch in bytes. 0 means unknown, in which case the default size is assumed."""
         ...
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty (key, value) record batches. Raises CorruptData."""
         ...
 
@@ -39,16 +40,16 @@ class Run(Protocol):
 class RowsRun:
     """In-memory rows, with their sorted indices in `order` and `key_order` (see `sorted_chunks`)."""
 
-    rows: Any = field(repr=False)
-    order: Any = field(repr=False)
+    rows: pa.RecordBatch = field(repr=False)
+    order: Integers = field(repr=False)
     limits: ShufflePlan
-    key_order: Any = field(default=None, repr=False)
+    key_order: Integers | None = field(default=None, repr=False)
     peak: int = 0  # The rows are already in memory.
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         return even_batches(self.chunks(), self.limits)
 
-    def chunks(self) -> Iterator[Any]:
+    def chunks(self) -> Iterator[pa.RecordBatch]:
         """Yield the rows in batches whose sizes are only approximately limited."""
         return sorted_chunks(self.rows, self.order, self.key_order, bytes_max=self.limits.batch_bytes)
 
@@ -61,7 +62,7 @@ class BytesRun:
     source: str
     peak: int = 0
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         return _read_batches(pa.py_buffer(self.data), self.source)
 
 
@@ -73,7 +74,7 @@ class FileRun(msgspec.Struct, frozen=True):
     length: int
     peak: int = 0
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         if not self.length:
             return
         with pa.memory_map(str(self.path), "r") as mapped:
@@ -81,7 +82,7 @@ class FileRun(msgspec.Struct, frozen=True):
             yield from _read_batches(mapped.read_buffer(self.length), str(self.path))
 
 
-def _read_batches(buffer: Any, name: str) -> Iterator[Any]:
+def _read_batches(buffer: pa.Buffer, name: str) -> Iterator[pa.RecordBatch]:
     source = pa.BufferReader(buffer)
     options = pa.ipc.IpcReadOptions(use_threads=False)
     try:
@@ -93,7 +94,7 @@ def _read_batches(buffer: Any, name: str) -> Iterator[Any]:
         raise CorruptData(f"{name}: not a stream of rows: {error}", path=name) from error
 
 
-def write_partition(file: PartitionFile, batches: Iterable[Any], limits: ShufflePlan) -> int:
+def write_partition(file: PartitionFile, batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> int:
     """Write sorted batches as the next partition of `file`. Return the number of rows.
 
     Small batches are coalesced and large ones split, to bound a reader's memory use. Batches that compress poorly are
@@ -117,7 +118,7 @@ def write_partition(file: PartitionFile, batches: Iterable[Any], limits: Shuffle
             options = pa.ipc.IpcWriteOptions(compression=codec, use_threads=False)
             writer = pa.ipc.new_stream(file, schema, options=options)
         writer.write_batch(batch)
-        count = count + len(batch)
+        count += len(batch)
         peak = max(peak, rows_bytes(batch))
     if writer is not None:
         writer.close()
@@ -125,11 +126,12 @@ def write_partition(file: PartitionFile, batches: Iterable[Any], limits: Shuffle
     return count
 
 
-def _shrinks(batch: Any, limits: ShufflePlan) -> bool:
+def _shrinks(batch: pa.RecordBatch, limits: ShufflePlan) -> bool:
     """Estimate from a sample whether compression saves at least 20%, the minimum that is worth the CPU time."""
     if batch.nbytes < _SAMPLED_BYTES:
         return True
-    size = packed = 0
+    size = 0
+    packed = 0
     for column in batch.columns:
         data = column.buffers()[-1]
         if data is not None:
@@ -140,12 +142,13 @@ def _shrinks(batch: Any, limits: ShufflePlan) -> bool:
     return packed * 5 < size * 4
 
 
-def even_batches(batches: Iterable[Any], limits: ShufflePlan) -> Iterator[Any]:
+def even_batches(batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> Iterator[pa.RecordBatch]:
     """Rebatch rows into batches of batch_rows_max, or fewer if rows are large or their type changes."""
     rows_max = limits.batch_rows_max
     bytes_max = limits.batch_bytes
-    held: list[Any] = []
-    count = size = 0
+    held: list[pa.RecordBatch] = []
+    count = 0
+    size = 0
     for batch in batches:
         more = rows_bytes(batch)
         overfull = count + len(batch) > rows_max or size + more > bytes_max
@@ -156,8 +159,8 @@ def even_batches(batches: Iterable[Any], limits: ShufflePlan) -> Iterator[Any]:
             count = 0
             size = 0
         held.append(batch)
-        count = count + len(batch)
-        size = size + more
+        count += len(batch)
+        size += more
         if count >= rows_max or size >= bytes_max:
             *whole, rest = cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
             yield from whole

@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.encoding.arrow import Bytes, Integers, binary_column, binary_scalar, number_column, numbers_of
 from jobrunner.formats.values.object_reuse import IMMUTABLE
 from jobrunner.functions.keys import (
     UnsupportedKey,
@@ -45,8 +45,8 @@ _FLAT_ITEMS_MAX = 64  # A larger mutable container is pickled immediately, so th
 _concat_batches = getattr(pa, "concat_batches", None)  # New in pyarrow 19.
 
 
-def make_rows(keys: Any, values: Any, originals: Any = None) -> Any:
-    """Build a pa.RecordBatch from columns of equal length."""
+def make_rows(keys: pa.Array, values: pa.Array, originals: pa.Array | None = None) -> pa.RecordBatch:
+    """Build rows from columns of equal length."""
     if originals is None or not column_bytes(originals):
         return pa.RecordBatch.from_arrays([keys, values], names=["key", "value"])
     return pa.RecordBatch.from_arrays([keys, values, originals], names=["key", "value", "original"])
@@ -55,25 +55,32 @@ def make_rows(keys: Any, values: Any, originals: Any = None) -> Any:
 class KeyColumns(msgspec.Struct, frozen=True):
     """The `key` and `original` columns of some rows."""
 
-    encoded: Any
-    originals: Any = None
+    encoded: pa.Array
+    originals: pa.Array | None = None
 
     def __len__(self) -> int:
         return len(self.encoded)
 
     @property
     def bytes(self) -> int:
-        return column_bytes(self.encoded) + (0 if self.originals is None else column_bytes(self.originals))
+        if self.originals is None:
+            return column_bytes(self.encoded)
+        return column_bytes(self.encoded) + column_bytes(self.originals)
 
-    def sizes(self) -> Any:
+    def sizes(self) -> Integers:
         """Return the size of each key in bytes, as an int64 array."""
-        return np.diff(column_offsets(self.encoded) + (0 if self.originals is None else column_offsets(self.originals)))
+        offsets = column_offsets(self.encoded)
+        if self.originals is not None:
+            offsets += column_offsets(self.originals)
+        return np.diff(offsets)
 
-    def take(self, indices: Any) -> "KeyColumns":
-        """Return the keys at the given indices, an Arrow array."""
-        return KeyColumns(self.encoded.take(indices), None if self.originals is None else self.originals.take(indices))
+    def take(self, indices: pa.Array) -> "KeyColumns":
+        """Return the keys at the given indices."""
+        if self.originals is None:
+            return KeyColumns(self.encoded.take(indices))
+        return KeyColumns(self.encoded.take(indices), self.originals.take(indices))
 
-    def with_values(self, values: Any) -> Any:
+    def with_values(self, values: pa.Array) -> pa.RecordBatch:
         """Return rows with these keys."""
         return make_rows(self.encoded, values, self.originals)
 
@@ -85,11 +92,12 @@ class KeyColumns(msgspec.Struct, frozen=True):
         if len(originals) == len(self):
             return originals
         is_decodable = np.diff(column_offsets(self.originals)) == 0
-        sources = iter(originals), iter(decode_keys(self.encoded.take(number_column(np.flatnonzero(is_decodable)))))
+        decodable = self.encoded.take(number_column(np.flatnonzero(is_decodable)))
+        sources = {False: iter(originals), True: iter(decode_keys(decodable))}
         return [next(sources[choice]) for choice in is_decodable.tolist()]
 
 
-def key_columns(keys: Sequence[Any]) -> KeyColumns:
+def key_columns(keys: Sequence[object]) -> KeyColumns:
     """Encode a list of keys. Raises UnsupportedKey."""
     encoded = encode_keys(keys)
     if are_decodable(keys, encoded):
@@ -102,16 +110,18 @@ def key_columns(keys: Sequence[Any]) -> KeyColumns:
     return KeyColumns(encoded, binary_column(originals, PICKLED))
 
 
-def _pickle_key(pickler: RowPickler, key: Any) -> bytes:
+def _pickle_key(pickler: RowPickler, key: object) -> bytes:
     try:
         return pickler.dump(key)
     except BadValue:  # For example, a string that refers to the document that it was parsed from.
         return pickler.dump(normalize_key(key))
 
 
-def keys_of(rows: Any) -> KeyColumns:
+def keys_of(rows: pa.RecordBatch) -> KeyColumns:
     """Return the key columns of rows."""
-    return KeyColumns(rows.column(0), rows.column(2) if rows.num_columns == 3 else None)
+    if rows.num_columns == 3:
+        return KeyColumns(rows.column(0), rows.column(2))
+    return KeyColumns(rows.column(0))
 
 
 def concat_keys(parts: Sequence[KeyColumns]) -> KeyColumns:
@@ -125,11 +135,12 @@ def concat_keys(parts: Sequence[KeyColumns]) -> KeyColumns:
     return KeyColumns(encoded, pa.concat_arrays(originals))
 
 
-def _empty_rows(count: int) -> Any:
-    return pa.Array.from_buffers(PICKLED, count, [None, pa.py_buffer(np.zeros(count + 1, np.int64)), pa.py_buffer(b"")])
+def _empty_rows(count: int) -> pa.Array:
+    offsets = np.zeros(count + 1, np.int64)
+    return pa.Array.from_buffers(PICKLED, count, [None, pa.py_buffer(offsets), pa.py_buffer(b"")])
 
 
-def value_column(values: Sequence[Any], kind: type | None = None) -> Any:
+def value_column(values: Sequence[Any], kind: type | None = None) -> pa.Array:
     """Return the values as a column of the narrowest type that round-trips them exactly. Raises BadValue.
 
     `kind` is the type of all values, if it is known.
@@ -142,12 +153,13 @@ def value_column(values: Sequence[Any], kind: type | None = None) -> Any:
             pass
     if kinds == {float}:
         return number_column(np.array(values, np.float64))
-    if kinds == {NoneType} or (kinds in ({str}, {bytes}) and sum(map(len, values)) <= _ENCODED_LENGTH_MAX):
+    is_short_text = kinds in ({str}, {bytes}) and sum(map(len, values)) <= _ENCODED_LENGTH_MAX
+    if is_short_text or kinds == {NoneType}:
         return encode_keys(values)
     return _pickle_all(values, are_immutable=kinds <= IMMUTABLE)
 
 
-def _pickle_all(values: Sequence[Any], *, are_immutable: bool) -> Any:
+def _pickle_all(values: Sequence[object], *, are_immutable: bool) -> pa.Array:
     if are_immutable:
         return binary_column(RowPickler().dump_immutable(values), PICKLED)
     captured = CapturedValues()
@@ -165,7 +177,7 @@ class CapturedValues:
     def __init__(self) -> None:
         self.snapshots: list[Any] = []  # With None in place of the values that are pickled already.
         self.bytes = 0  # Size of the pickles so far.
-        self._kinds: list[Any] = []
+        self._kinds: list[type | None] = []  # The type of each value, or None if it is pickled already.
         self._pickles: dict[int, bytes] = {}
         self._pickler = RowPickler()
         self._copiers = {kind: layout.snapshot for kind, layout in layouts().items()}
@@ -182,10 +194,14 @@ class CapturedValues:
             if kind not in immutable:
                 if kind is tuple:
                     items = value
-                elif kind not in copiers or len(items := (copy := copiers[kind](value))) > _FLAT_ITEMS_MAX:
-                    items = (value,)
-                elif kind is dict:
-                    items = (*copy.values(), *copy)
+                elif kind not in copiers:
+                    items = (value,)  # The value is mutable, so it is pickled below.
+                else:
+                    items = copy = copiers[kind](value)
+                    if len(items) > _FLAT_ITEMS_MAX:
+                        items = (value,)
+                    elif kind is dict:
+                        items = (*copy.values(), *copy)
                 for item in items:
                     if type(item) not in immutable:
                         row = self._pickles[len(snapshots)] = self._pickler.dump(value)
@@ -197,7 +213,7 @@ class CapturedValues:
             if kind is None and self.bytes > bytes_max:
                 return
 
-    def column(self) -> Any:
+    def column(self) -> pa.Array:
         """Return all values as a column. Raises BadValue."""
         if len(self._pickles) == len(self.snapshots):
             return binary_column(list(self._pickles.values()), PICKLED)
@@ -207,77 +223,88 @@ class CapturedValues:
         return binary_column(rows, PICKLED)
 
 
-def _load_pickles(column: Any) -> list[Any]:
+def _load_pickles(column: pa.Array) -> list[Any]:
     """Load the non-empty rows of a pickled column."""
     if not column_bytes(column):
         return []
     offsets = np.frombuffer(column.buffers()[1], np.int64)
-    return load_rows(memoryview(column.buffers()[2])[offsets[column.offset] : offsets[column.offset + len(column)]])
+    start = offsets[column.offset]
+    end = offsets[column.offset + len(column)]
+    return load_rows(memoryview(column.buffers()[2])[start:end])
 
 
-def concat_values(columns: Sequence[Any]) -> Any:
+def concat_values(columns: Sequence[pa.Array]) -> pa.Array:
     """Concatenate one or more value columns. Values are pickled if their types differ."""
     if len({column.type for column in columns}) > 1:
-        columns = [
-            column if column.type == PICKLED else _pickle_all(values_list(column), are_immutable=True)
-            for column in columns
-        ]
+        columns = [_as_pickled(column) for column in columns]
     if len(columns) == 1:
         return columns[0]
     return pa.concat_arrays(columns)
 
 
-def mean_column(totals: Any, counts: Any = None) -> Any:
+def _as_pickled(column: pa.Array) -> pa.Array:
+    if column.type == PICKLED:
+        return column
+    return _pickle_all(values_list(column), are_immutable=True)
+
+
+def mean_column(totals: pa.Array, counts: pa.Array | None = None) -> pa.StructArray:
     """Build partial results of Mean() from sums and counts. `counts` defaults to all ones."""
     if counts is None:
         counts = number_column(np.ones(len(totals), np.int64))
     return pa.StructArray.from_arrays([totals, counts], names=["total", "count"])
 
 
-def is_mean(values: Any) -> bool:
+def is_mean(values: pa.Array) -> bool:
     return bool(pa.types.is_struct(values.type))
 
 
-def values_list(values: Any) -> list[Any]:
+def values_list(values: pa.Array) -> list[Any]:
     """Return a value column as a list of Python values."""
     if values.type == ENCODED:
         return decode_keys(values)
     if is_mean(values):
         return list(zip(values_list(values.field(0)), values_list(values.field(1)), strict=True))
-    return _load_pickles(values) if values.type == PICKLED else numbers_of(values).tolist()
+    if values.type == PICKLED:
+        return _load_pickles(values)
+    numbers: list[int | float] = numbers_of(values).tolist()
+    return numbers
 
 
-def concat_rows(batches: Sequence[Any]) -> Any:
-    """Concatenate one or more batches into a pa.RecordBatch. Values are pickled if their types differ."""
+def concat_rows(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """Concatenate one or more batches. Values are pickled if their types differ."""
     if len(batches) == 1:
         return batches[0]
     if _concat_batches is not None:  # A merge joins many small slices, so the cost of each matters.
         with contextlib.suppress(pa.ArrowInvalid):  # The schemas differ.
             return make_rows(*_concat_batches(list(batches)).columns)
-    return concat_keys(list(map(keys_of, batches))).with_values(concat_values([rows.column(1) for rows in batches]))
+    keys = concat_keys([keys_of(rows) for rows in batches])
+    values = concat_values([rows.column(1) for rows in batches])
+    return keys.with_values(values)
 
 
-def rows_bytes(rows: Any) -> int:
+def rows_bytes(rows: pa.RecordBatch) -> int:
     """Return the size of keys and values, plus 8 bytes per row for offsets. Independent of the buffer layout."""
     if not len(rows):
         return 0
     return sum(map(column_bytes, rows.columns)) + 8 * len(rows)
 
 
-def largest_row(rows: Any) -> tuple[int, int]:
+def largest_row(rows: pa.RecordBatch) -> tuple[int, int]:
     """Return the index of the largest row and its size, measured as in `rows_bytes`."""
     sizes = np.diff(sum(map(_ends, rows.columns)), prepend=0) + 8
     row = int(sizes.argmax())
     return row, int(sizes[row])
 
 
-def cut_rows(rows: Any, *, rows_max: int, bytes_max: int) -> Iterator[Any]:
+def cut_rows(rows: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[pa.RecordBatch]:
     """Yield slices of at most `rows_max` rows and `bytes_max` bytes. A slice of a single row may be larger."""
     count = len(rows)
     if count == 0:
         return
     size = rows_bytes(rows)
-    if size <= bytes_max or (size * rows_max <= bytes_max * count and not _is_binary(rows.column("value"))):
+    average_rows_fit = size * rows_max <= bytes_max * count
+    if size <= bytes_max or (average_rows_fit and not _is_binary(rows.column("value"))):
         for start in range(0, count, rows_max):
             yield rows.slice(start, rows_max)
         return
@@ -292,13 +319,19 @@ def cut_rows(rows: Any, *, rows_max: int, bytes_max: int) -> Iterator[Any]:
         base = int(ends[stop - 1])
 
 
-def column_offsets(column: Any) -> Any:
+def column_offsets(column: pa.Array) -> Integers:
     """Return the data buffer offsets of a binary column as int64, including the end of the last row."""
-    kind = np.int64 if pa.types.is_large_binary(column.type) else np.int32
-    return np.frombuffer(column.buffers()[1], kind)[column.offset : column.offset + len(column) + 1].astype(np.int64)
+    return _all_offsets(column)[column.offset : column.offset + len(column) + 1].astype(np.int64)
 
 
-def cells_of(column: Any) -> Any:
+def _all_offsets(column: pa.Array) -> Integers:
+    """View the offset buffer of a binary column. If the column is a slice, the buffer also covers other rows."""
+    if pa.types.is_large_binary(column.type):
+        return np.frombuffer(column.buffers()[1], np.int64)
+    return np.frombuffer(column.buffers()[1], np.int32)
+
+
+def cells_of(column: pa.Array) -> Bytes | None:
     """View a pa.binary() column as a byte matrix. Return None unless all rows have the same non-zero length."""
     count = len(column)
     if not pa.types.is_binary(column.type) or count == 0:
@@ -306,7 +339,7 @@ def cells_of(column: Any) -> Any:
     _, ends, data = column.buffers()
     offsets = np.frombuffer(ends, np.int32, count + 1, 4 * column.offset)
     start = offsets.item(0)
-    size = offsets.item(count) - offsets.item(0)
+    size = offsets.item(count) - start
     width = size // count
     # The first row rules out most columns without scanning all offsets.
     if width == 0 or offsets.item(1) - start != width or not (offsets[1:] - offsets[:-1] == width).all():
@@ -314,29 +347,30 @@ def cells_of(column: Any) -> Any:
     return np.frombuffer(data, np.uint8, size, start).reshape(count, width)
 
 
-def _is_binary(column: Any) -> bool:
+def _is_binary(column: pa.Array) -> bool:
     return bool(pa.types.is_binary(column.type) or pa.types.is_large_binary(column.type))
 
 
-def column_bytes(column: Any) -> int:
+def column_bytes(column: pa.Array) -> int:
     """Return the size of a column's data, without offsets."""
     if not len(column) or not _is_binary(column):
         return _fixed_bytes(column) * len(column)
-    kind = np.int64 if pa.types.is_large_binary(column.type) else np.int32
-    offsets = np.frombuffer(column.buffers()[1], kind)
+    offsets = _all_offsets(column)
     return int(offsets.item(column.offset + len(column)) - offsets.item(column.offset))
 
 
-def _fixed_bytes(column: Any) -> int:
-    return 16 if is_mean(column) else 8
+def _fixed_bytes(column: pa.Array) -> int:
+    if is_mean(column):
+        return 16
+    return 8
 
 
-def _ends(column: Any) -> Any:
+def _ends(column: pa.Array) -> Integers:
     """Return the cumulative size of the column at the end of each row."""
     if not _is_binary(column):
         return np.arange(1, len(column) + 1, dtype=np.int64) * _fixed_bytes(column)
     offsets = column_offsets(column)
-    return offsets[1:] - offsets[0]
+    return offsets[1:] - int(offsets[0])
 
 
 _NONE = 0x01
@@ -344,7 +378,7 @@ _STR = 0x06
 _BYTES = 0x07
 
 
-def plain_columns(rows: Any) -> tuple[Any, Any] | None:
+def plain_columns(rows: pa.RecordBatch) -> tuple[pa.Array, pa.Array] | None:
     """Return keys and values as pa.string(), pa.binary(), pa.int64(), pa.float64() or pa.null() columns.
 
     Return None if a column has mixed or other types; the caller must then convert to Python values.
@@ -359,23 +393,24 @@ def plain_columns(rows: Any) -> tuple[Any, Any] | None:
         return None
     if keys is None or values is None:
         return None
-    return (keys, values)
+    return keys, values
 
 
-def plain_cells(rows: Any) -> tuple[Any, Any] | None:
+def plain_cells(rows: pa.RecordBatch) -> tuple[Bytes, Bytes] | None:
     """Return keys and values as zero-copy byte matrices.
 
     Return None unless each column is either all bytes of equal length or all None.
     """
     if rows.column("value").type != ENCODED or keys_of(rows).originals is not None:
         return None
-    keys, values = (_cells(rows.column(i)) for i in range(2))
+    keys = _cells(rows.column(0))
+    values = _cells(rows.column(1))
     if keys is None or values is None:
         return None
-    return (keys, values)
+    return keys, values
 
 
-def _cells(column: Any) -> Any:
+def _cells(column: pa.Array) -> Bytes | None:
     cells = cells_of(column)
     if cells is None:
         return None
@@ -385,7 +420,7 @@ def _cells(column: Any) -> Any:
     return cells[:, 1:]
 
 
-def _plain(column: Any) -> Any:
+def _plain(column: pa.Array) -> pa.Array | None:
     """Decode a column that is all strings, all bytes or all None. Return None for other columns."""
     if not len(column):
         return None
@@ -405,7 +440,7 @@ def _plain(column: Any) -> Any:
         return None
 
 
-def _without_tag(column: Any) -> Any:
+def _without_tag(column: pa.Array) -> pa.Array:
     """Return the column without the first byte of each row."""
     cells = cells_of(column)
     if cells is not None and cells.shape[1] > 1:  # Fast path for fixed-width rows.
@@ -423,7 +458,7 @@ def _without_tag(column: Any) -> Any:
 _END = b"\x00"
 
 
-def encode_values(keys: Iterable[Any], values: Sequence[Any], *, why: str) -> Any:
+def encode_values(keys: Iterable[object], values: Sequence[object], *, why: str) -> pa.Array:
     """Encode values with the key encoding, as a pa.BinaryArray.
 
     Raises BadValue naming the key, the value and `why`, the option that requires this encoding.
@@ -441,7 +476,7 @@ def encode_values(keys: Iterable[Any], values: Sequence[Any], *, why: str) -> An
         raise
 
 
-def compose(keys: Any, values: Any) -> Any:
+def compose(keys: pa.Array, values: pa.Array | pa.Scalar) -> pa.Array:
     """Combine encoded keys and encoded values, a column or a scalar, into a column of composite keys."""
     if len(keys) == 0:
         return keys
@@ -449,7 +484,7 @@ def compose(keys: Any, values: Any) -> Any:
     return pc.binary_join_element_wise(nested, values, binary_scalar(_END))
 
 
-def key_prefixes(column: Any) -> Any:
+def key_prefixes(column: pa.Array) -> pa.Array:
     """Return the encoded keys of a column of composite keys."""
     count = len(column)
     if count == 0:
@@ -459,8 +494,9 @@ def key_prefixes(column: Any) -> Any:
     zeros = np.flatnonzero(raw == 0)
     # A zero byte within the key is followed by ff. The terminating zero is followed by a tag, which is less than ff.
     zeros = zeros[raw[np.minimum(zeros + 1, len(raw) - 1)] != 0xFF]
-    cuts = np.empty(2 * count + 1, np.int32)
+    cuts = np.empty(2 * count + 1, np.int32)  # Splits each row into its key and the rest.
     cuts[0::2] = offsets
     cuts[1::2] = zeros[np.searchsorted(zeros, offsets[:-1])]
     parts = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
-    return pc.replace_substring(parts.take(number_column(np.arange(0, 2 * count, 2))), b"\x00\xff", _END)
+    nested = parts.take(number_column(np.arange(0, 2 * count, 2)))
+    return pc.replace_substring(nested, b"\x00\xff", _END)

@@ -7,13 +7,12 @@ row order, so the sum is the same on every machine.
 from bisect import bisect_left
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import aggregate, number_column, numbers_of
+from jobrunner.encoding.arrow import Integers, aggregate, number_column, numbers_of
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
 from jobrunner.shuffle.kernels.columns import (
     KeyColumns,
@@ -30,7 +29,7 @@ from jobrunner.shuffle.kernels.sorting import sort_rows
 
 _DECODED_ROWS = 4_096
 _KERNELS: dict[type[BuiltinReducer], str] = {Sum: "sum", Count: "sum", Min: "min", Max: "max", Distinct: "min"}
-_UFUNCS: dict[type[BuiltinReducer], Any] = {
+_UFUNCS: dict[type[BuiltinReducer], np.ufunc] = {
     Sum: np.add,
     Count: np.add,
     Min: np.minimum,
@@ -39,7 +38,7 @@ _UFUNCS: dict[type[BuiltinReducer], Any] = {
 }
 
 
-def fold_rows(rows: Any, reducer: BuiltinReducer) -> Any:
+def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
     """Fold partial results into one row per key, in no particular order. Raises BadValue naming key and value."""
     if len(rows) == 0:
         return rows
@@ -48,18 +47,21 @@ def fold_rows(rows: Any, reducer: BuiltinReducer) -> Any:
     return with_first_originals(_fold_by_hash(rows, reducer), keys_of(rows))
 
 
-def _fold_by_hash(rows: Any, reducer: BuiltinReducer) -> Any:
+def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
     if is_mean(rows.column("value")):
         return _fold_means(rows)
-    if isinstance(reducer, Sum | Count) and (each := constant(rows.column("value"))) is not None:
-        counted = count_rows(rows.column("key"))
-        return make_rows(counted.column("key"), number_column(numbers_of(counted.column("value")) * each))
+    if isinstance(reducer, Sum | Count):
+        each = constant(rows.column("value"))
+        if each is not None:  # Counting keys is faster than summing values.
+            counted = count_rows(rows.column("key"))
+            totals = numbers_of(counted.column("value")) * each
+            return make_rows(counted.column("key"), number_column(totals))
     kernel = _KERNELS[type(reducer)]
     grouped = aggregate(pa.Table.from_batches([rows]), [("value", kernel)]).combine_chunks()
     return make_rows(as_array(grouped.column("key")), as_array(grouped.column(f"value_{kernel}")))
 
 
-def with_first_originals(folded: Any, keys: KeyColumns) -> Any:
+def with_first_originals(folded: pa.RecordBatch, keys: KeyColumns) -> pa.RecordBatch:
     """Give each folded row the original of the first equal key in `keys`."""
     if keys.originals is None:
         return folded
@@ -67,7 +69,7 @@ def with_first_originals(folded: Any, keys: KeyColumns) -> Any:
     return make_rows(folded.column("key"), folded.column("value"), keys.originals.take(firsts))
 
 
-def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
+def fold_sorted(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
     """Fold non-empty rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
     firsts = group_starts(rows.column("key"))
     values = rows.column("value")
@@ -84,7 +86,7 @@ def fold_sorted(rows: Any, reducer: BuiltinReducer) -> Any:
     return keys_of(rows).take(number_column(firsts)).with_values(number_column(folded))
 
 
-def _fold_means(rows: Any) -> Any:
+def _fold_means(rows: pa.RecordBatch) -> pa.RecordBatch:
     """Fold columnar partial results of Mean(). Keys may be in any order."""
     totals = rows.column("value").field(0)
     counts = rows.column("value").field(1)
@@ -94,7 +96,7 @@ def _fold_means(rows: Any) -> Any:
     return make_rows(as_array(grouped.column("key")), means)
 
 
-def gather_rows(rows: Any, reducer: TopK) -> Any:
+def gather_rows(rows: pa.RecordBatch, reducer: TopK) -> pa.RecordBatch:
     """Convert map values to partial results, one row per key, sorted by key. Raises BadValue naming the key."""
     if len(rows) == 0:
         return rows
@@ -102,13 +104,15 @@ def gather_rows(rows: Any, reducer: TopK) -> Any:
     return _fold_in_python(rows, group_starts(rows.column("key")), reducer, reducer.gather)
 
 
-def _fold_in_python(rows: Any, firsts: Any, reducer: BuiltinReducer, fold: Callable[[list[Any]], Any]) -> Any:
+def _fold_in_python(
+    rows: pa.RecordBatch, firsts: Integers, reducer: BuiltinReducer, fold: Callable[[list[object]], object]
+) -> pa.RecordBatch:
     """Apply `fold` to the values of each key of sorted rows. `firsts` holds the first row of each key."""
     keys = keys_of(rows).take(number_column(firsts))
     column = rows.column("value")
-    folded: list[Any] = []
-    base = 0
-    values = list[Any]()
+    folded: list[object] = []
+    values: list[object] = []
+    base = 0  # The row of the first of `values`.
     for start, end in pairwise([*firsts.tolist(), len(rows)]):
         if end > base + len(values):  # Python objects are much larger than rows, so decode only a few at a time.
             base = start
@@ -122,7 +126,7 @@ def _fold_in_python(rows: Any, firsts: Any, reducer: BuiltinReducer, fold: Calla
     return keys.with_values(value_column(folded))
 
 
-def _first_refused(values: list[Any], fold: Callable[[list[Any]], Any]) -> Any:
+def _first_refused(values: list[object], fold: Callable[[list[object]], object]) -> object:
     """Return the last value of the shortest prefix that cannot be folded."""
 
     def fails(count: int) -> bool:
@@ -135,7 +139,7 @@ def _first_refused(values: list[Any], fold: Callable[[list[Any]], Any]) -> Any:
     return values[bisect_left(range(len(values) - 1), True, key=fails)]
 
 
-def count_distinct(rows: Any) -> Any:
+def count_distinct(rows: pa.RecordBatch) -> pa.RecordBatch:
     """Return a (key, number of values) row for each key of sorted rows with distinct composite keys."""
     keys = key_prefixes(rows.column("key"))
     firsts = group_starts(keys)
@@ -143,14 +147,14 @@ def count_distinct(rows: Any) -> Any:
     return KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts)).with_values(counts)
 
 
-def group_starts(keys: Any) -> Any:
+def group_starts(keys: pa.Array) -> Integers:
     """Return the index of the first row of each key (int64 array) in a sorted, non-empty column."""
     count = len(keys)
     changes = numbers_of(pc.not_equal(keys.slice(1), keys.slice(0, count - 1)))
     return np.concatenate(([0], np.flatnonzero(changes) + 1))
 
 
-def vectorises(values: Any, reducer: BuiltinReducer) -> bool:
+def vectorises(values: pa.Array, reducer: BuiltinReducer) -> bool:
     """Return True if vectorized kernels produce exactly the same results as Python for these partial results."""
     if isinstance(reducer, First):
         return True
@@ -168,7 +172,7 @@ def vectorises(values: Any, reducer: BuiltinReducer) -> bool:
     return isinstance(reducer, Min | Max | Distinct) or _sums_fit(values)
 
 
-def constant(values: Any) -> int | None:
+def constant(values: pa.Array) -> int | None:
     """Return the value of a constant int64 column, or None for any other column."""
     if not pa.types.is_int64(values.type):
         return None
@@ -178,9 +182,10 @@ def constant(values: Any) -> int | None:
     return None
 
 
-def _sums_fit(values: Any) -> bool:
+def _sums_fit(values: pa.Array) -> bool:
     """Return True if no sum of these numbers can overflow. Always True for floats."""
     if pa.types.is_float64(values.type):
         return True
     numbers = numbers_of(values)
-    return max(-int(numbers.min()), int(numbers.max())) * len(values) < 1 << 63
+    largest = max(-int(numbers.min()), int(numbers.max()))
+    return largest * len(values) < 1 << 63

@@ -11,11 +11,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, repeat
 from operator import length_hint
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
+import pyarrow as pa
 
-from jobrunner.encoding.arrow import number_column
+from jobrunner.encoding.arrow import Integers, number_column
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import Zones, by_instant, has_native_order
 from jobrunner.functions.user_function import UserFunction, items_of
@@ -23,25 +24,25 @@ from jobrunner.shuffle.kernels.columns import concat_keys, encode_values, keys_o
 from jobrunner.shuffle.kernels.fold import group_starts
 from jobrunner.shuffle.kernels.sorting import sort_order
 
-NO_KEY: Any = object()
-_EXPIRED: Any = object()
+NO_KEY = object()
+_EXPIRED = object()
 _STREAMED = 1 << 62  # The size of a group whose end has not been read yet.
 
 # Takes a key and its rows in batches, and yields its values in sorted order, in lists.
-GroupSorter = Callable[[Any, Iterator[Any]], Iterator[list[Any]]]
+GroupSorter = Callable[[object, Iterator[pa.RecordBatch]], Iterator[list[object]]]
 
 
 class ReadTwice(TaskError):
     """User code iterated over an exhausted or expired iterator."""
 
 
-def _describe(key: Any) -> str:
+def _describe(key: object) -> str:
     if key is NO_KEY:
         return "records"
     return f"values of key {key!r:.200}"
 
 
-def _too_late(key: Any) -> ReadTwice:
+def _too_late(key: object) -> ReadTwice:
     return ReadTwice(f"the {_describe(key)} were read after their group ended: keep a list of them, not the iterator")
 
 
@@ -52,8 +53,8 @@ class Values:
     set `source` to a list or a Stream, and `key`. Setting `items` to _EXPIRED invalidates the iterator.
     """
 
-    source: "list[Any] | Stream"
-    key: Any = NO_KEY
+    source: "list[object] | Stream"
+    key: object = NO_KEY
     items: Any = None
 
     def __iter__(self) -> Iterator[Any]:
@@ -84,7 +85,7 @@ class Values:
         self.source.pop()
         return not remaining
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError(repr(self))
 
     def __repr__(self) -> str:
@@ -94,19 +95,19 @@ class Values:
 class Stream:
     """Items that are produced in parts. It can be iterated once."""
 
-    def __init__(self, parts: Iterable[Iterable[Any]]) -> None:
+    def __init__(self, parts: Iterable[Iterable[object]]) -> None:
         self.is_exhausted = False
         self._parts = parts
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         return chain.from_iterable(self._until_end())
 
-    def _until_end(self) -> Iterator[Iterable[Any]]:
+    def _until_end(self) -> Iterator[Iterable[object]]:
         yield from self._parts
         self.is_exhausted = True
 
 
-def read_once(parts: Iterable[Iterable[Any]]) -> Values:
+def read_once(parts: Iterable[Iterable[object]]) -> Values:
     """Return a single-use iterator over the items of all parts."""
     items = Values()
     items.source = Stream(parts)
@@ -123,10 +124,15 @@ class Groups:
     def __init__(self, next_step: Callable[[int], int] | None = None) -> None:
         self.key = NO_KEY  # The key of the latest call.
         self._next_step = next_step or (lambda size: size)
-        self._step = 1 if next_step else _STREAMED - 1
-        self._rest: Any = None  # The rows that follow the streamed group in its last batch.
+        if next_step is None:
+            self._step = _STREAMED - 1  # Only streamed groups are larger.
+        else:
+            self._step = 1
+        self._rest: pa.RecordBatch | None = None  # The rows that follow the streamed group in its last batch.
 
-    def apply(self, function: UserFunction, batches: Iterable[Any], sorter: GroupSorter | None = None) -> Iterator[Any]:
+    def apply(
+        self, function: UserFunction, batches: Iterable[pa.RecordBatch], sorter: GroupSorter | None = None
+    ) -> Iterator[Any]:
         """Call the function with each key and its values, and yield the pairs that it emits.
 
         The key is the group's first key in its original form. Values that the function does not read are skipped. With
@@ -134,11 +140,14 @@ class Groups:
         """
         return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
 
-    def apply_to_lists(self, function: UserFunction, keys: Iterable[Any], lists: list[list[Any]]) -> Iterator[Any]:
+    def apply_to_lists(
+        self, function: UserFunction, keys: Iterable[object], lists: list[list[object]]
+    ) -> Iterator[Any]:
         """Like `apply`, for groups that are already in memory."""
-        return chain.from_iterable(self._results(function, iter([zip(keys, lists, map(len, lists), strict=True)])))
+        groups = zip(keys, lists, map(len, lists), strict=True)
+        return chain.from_iterable(self._results(function, iter([groups])))
 
-    def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[Any]]:
+    def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
         call = function.call
         is_checked = function.always_iterable
         left = self._step  # Values until the next step.
@@ -152,39 +161,45 @@ class Groups:
                 self.key = values.key = key
                 if left >= 0:
                     values.source = source
-                    yield call(key, values) if is_checked else items_of(call(key, values))
+                    if is_checked:
+                        yield call(key, values)
+                    else:
+                        yield items_of(call(key, values))
                 else:
+                    if size < _STREAMED:
+                        source = iter([source])
                     ended: list[bool] = []
-                    values.source = Stream(self._in_steps(key, iter([source]) if size < _STREAMED else source, ended))
+                    values.source = Stream(self._in_steps(key, source, ended))
                     yield items_of(call(key, values))
                     ended.append(True)
                 values.items = _EXPIRED
 
-    def _groups(self, batches: Iterator[Any], sorter: GroupSorter | None) -> Iterator[Iterable[tuple[Any, Any, int]]]:
+    def _groups(
+        self, batches: Iterator[pa.RecordBatch], sorter: GroupSorter | None
+    ) -> Iterator[Iterable[tuple[object, object, int]]]:
         """Yield iterables of (key, list of values, size), or of (key, iterator of lists, _STREAMED)."""
         rows = next(batches, None)
         while rows is not None:
             starts = group_starts(rows.column(0))
-            keys = (keys_of(rows) if len(starts) == len(rows) else keys_of(rows).take(number_column(starts))).to_list()
+            first_keys = keys_of(rows)
+            if len(starts) < len(rows):
+                first_keys = first_keys.take(number_column(starts))
+            keys = first_keys.to_list()
             last_key = keys.pop()
             last_start = int(starts[-1])
             if keys:
-                yield zip(
-                    keys,
-                    _value_lists(keys, rows, starts, sorts=sorter is not None),
-                    np.diff(starts).tolist(),
-                    strict=True,
-                )
+                value_lists = _value_lists(keys, rows, starts, sorts=sorter is not None)
+                yield zip(keys, value_lists, np.diff(starts).tolist(), strict=True)
             streamed = self._rows_of_group(rows.slice(last_start), batches)
             if sorter:
                 lists = sorter(last_key, streamed)
             else:
-                lists = (values_list(some[1]) for some in streamed)
+                lists = (values_list(some.column(1)) for some in streamed)
             yield [(last_key, lists, _STREAMED)]
-            deque(streamed, 0)
+            deque(streamed, 0)  # Skips the rows that the function has not read.
             rows = self._rest
 
-    def _rows_of_group(self, rows: Any, batches: Iterator[Any]) -> Iterator[Any]:
+    def _rows_of_group(self, rows: pa.RecordBatch, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Yield `rows`, which have one key, and that key's rows in later batches. Then set `_rest`."""
         key = rows.column(0)[0]
         while rows is not None and rows.column(0)[len(rows) - 1] == key:
@@ -196,7 +211,7 @@ class Groups:
             rows = rows.slice(end)
         self._rest = rows
 
-    def _in_steps(self, key: Any, lists: Iterator[list[Any]], ended: list[bool]) -> Iterator[Iterable[Any]]:
+    def _in_steps(self, key: object, lists: Iterator[list[object]], ended: list[bool]) -> Iterator[Iterable[object]]:
         """Yield a group's values in steps. Raises ReadTwice once `ended` is not empty."""
         while not ended:
             some = next(lists, None)
@@ -212,7 +227,7 @@ class Groups:
         raise _too_late(key)
 
 
-def _value_lists(keys: list[Any], rows: Any, starts: Any, *, sorts: bool) -> Iterator[list[Any]]:
+def _value_lists(keys: list[object], rows: pa.RecordBatch, starts: Integers, *, sorts: bool) -> Iterator[list[object]]:
     """Return the values of each group in a batch except the last."""
     bounds = starts.tolist()
     values = values_list(rows.column(1).slice(0, bounds[-1]))
@@ -222,23 +237,26 @@ def _value_lists(keys: list[Any], rows: Any, starts: Any, *, sorts: bool) -> Ite
     return lists
 
 
-def sorted_values(key: Any, values: list[Any], is_native: bool = False) -> list[Any]:
+def sorted_values(key: object, values: list[Any], is_native: bool = False) -> list[Any]:
     """Stably sort values in the order of keys. `is_native` asserts `has_native_order`. Raises BadValue naming `key`."""
     if is_native or has_native_order(values):
         try:
             return sorted(values)
         except TypeError:  # Values of different kinds, such as None and numbers.
             pass
-    return list(map(values.__getitem__, sort_order(value_ranks(key, values, Zones())).tolist()))
+    order = sort_order(value_ranks(key, values, Zones()))
+    return list(map(values.__getitem__, order.tolist()))
 
 
-def value_ranks(key: Any, values: list[Any], zones: Zones) -> Any:
+def value_ranks(key: object, values: list[object], zones: Zones) -> pa.Array:
     """Return a binary column in the order of a key's values, after adding their zones to `zones`. Raises BadValue."""
     zones.add_keys(values)
-    return encode_values(repeat(key), list(map(by_instant, values)) if zones.are_mixed else values, why="sort_values")
+    if zones.are_mixed:
+        values = list(map(by_instant, values))
+    return encode_values(repeat(key), values, why="sort_values")
 
 
-def with_first_keys(batches: Iterable[Any]) -> Iterator[Any]:
+def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Give each row of a sorted stream the original key of its group's first row."""
     last = None  # The last row of the previous batch.
     for rows in batches:
@@ -246,7 +264,9 @@ def with_first_keys(batches: Iterable[Any]) -> Iterator[Any]:
         if any(part.originals is not None for part in parts):
             keys = concat_keys(parts)
             starts = group_starts(keys.encoded)
-            firsts = np.repeat(starts, np.diff(starts, append=len(keys)))[-len(rows) :]
+            sizes = np.diff(starts, append=len(keys))
+            firsts = np.repeat(starts, sizes)[-len(rows) :]
+            assert keys.originals is not None
             rows = make_rows(rows.column(0), rows.column(1), keys.originals.take(number_column(firsts)))
         last = rows.slice(len(rows) - 1)
         yield rows

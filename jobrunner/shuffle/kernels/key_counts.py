@@ -14,13 +14,21 @@ data.
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import aggregate, binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.encoding.arrow import (
+    Bytes,
+    Integers,
+    Words,
+    aggregate,
+    binary_column,
+    binary_scalar,
+    number_column,
+    numbers_of,
+)
 from jobrunner.shuffle.kernels.columns import concat_rows, make_rows
 
 SHORT = 8  # Longest string, in bytes, that fits in one integer.
@@ -33,13 +41,13 @@ _ODD_INVERSE = np.uint64(pow(0x9E3779B97F4A7C15, -1, 1 << 64))
 _HALF = np.uint64(32)
 
 
-def group_keys(keys: Any) -> Any:
+def group_keys(keys: pa.Array | pa.ChunkedArray) -> pa.RecordBatch:
     """Return unordered (key, count) rows for an array or chunked array of any type."""
     grouped = aggregate(pa.table({"key": keys}), [("", "count_all")])
     return make_rows(as_array(grouped.column("key")), as_array(grouped.column("count_all")))
 
 
-def common_first_byte(column: Any) -> bytes:
+def common_first_byte(column: pa.Array) -> bytes:
     """Return the first byte shared by all strings of a non-empty pa.BinaryArray, or b"" if there is none."""
     raw, offsets = text_bytes(column)
     if np.diff(offsets).all() and (raw[offsets[:-1]] == raw[0]).all():
@@ -47,7 +55,7 @@ def common_first_byte(column: Any) -> bytes:
     return b""
 
 
-def text_bytes(column: Any) -> tuple[Any, Any]:
+def text_bytes(column: pa.Array) -> tuple[Bytes, Integers]:
     """Return the data of a non-empty pa.BinaryArray, and the offsets of its strings in that data."""
     offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
     start = int(offsets[0])
@@ -56,10 +64,12 @@ def text_bytes(column: Any) -> tuple[Any, Any]:
         raw = np.frombuffer(column.buffers()[2], np.uint8)[start:end]
     else:
         raw = np.zeros(0, np.uint8)
-    return raw, offsets - start if start else offsets
+    if start:
+        offsets = offsets - start
+    return raw, offsets
 
 
-def load_strings(raw: Any, offsets: Any, out: Any, skip: int) -> tuple[Any, Any]:
+def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> tuple[pa.Table, Integers]:
     """Convert strings without zero bytes to integers, ignoring their first `skip` bytes.
 
     Writes short strings to `out`, and 0 for the others. Returns the two-integer strings as `load_doubles` does, and the
@@ -70,19 +80,20 @@ def load_strings(raw: Any, offsets: Any, out: Any, skip: int) -> tuple[Any, Any]
     for first in range(0, len(out), _CHUNK_ROWS):
         cuts = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
         starts = cuts[:-1] + skip
-        chunks.append(first + load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS]))
+        too_long = load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS])
+        chunks.append(first + too_long)
     longer = np.concatenate(chunks)
     starts = offsets[longer].astype(np.int64) + skip
     doubles, long = load_doubles(loads, starts, offsets[longer + 1] - starts)
     return doubles, longer[long]
 
 
-def every_eight_bytes(codes: Any) -> Any:
+def every_eight_bytes(codes: Bytes) -> Words:
     """Return a view of a byte array whose element i is the 64-bit integer that starts at byte i."""
     return np.lib.stride_tricks.as_strided(codes[:SHORT].view("<u8"), shape=(len(codes) - SHORT + 1,), strides=(1,))
 
 
-def load_short(loads: Any, starts: Any, lengths: Any, out: Any) -> Any:
+def load_short(loads: Words, starts: Integers, lengths: Integers, out: Words) -> Integers:
     """Write the given strings to `out` as integers, or 0 if too long. Return the indices of the long ones."""
     unused = SHORT - lengths
     unused *= 8  # Number of loaded bits past the end of the string.
@@ -90,7 +101,7 @@ def load_short(loads: Any, starts: Any, lengths: Any, out: Any) -> Any:
     return np.flatnonzero(unused < 0)
 
 
-def load_doubles(loads: Any, starts: Any, lengths: Any) -> tuple[Any, Any]:
+def load_doubles(loads: Words, starts: Integers, lengths: Integers) -> tuple[pa.Table, Integers]:
     """Convert strings longer than `SHORT` to two integers each.
 
     Returns a table with the columns first, last and count (all 1), and the indices of strings longer than `DOUBLE`.
@@ -100,12 +111,15 @@ def load_doubles(loads: Any, starts: Any, lengths: Any) -> tuple[Any, Any]:
     if len(long):
         starts = np.delete(starts, long)
         unused = np.delete(unused, long)
-    words = loads[starts], loads[starts + SHORT] << unused.view(np.uint64)
-    columns = dict(zip(("first", "last"), map(_scramble, words), strict=True), count=np.ones(len(starts), np.int64))
+    columns = {
+        "first": _scramble(loads[starts]),
+        "last": _scramble(loads[starts + SHORT] << unused.view(np.uint64)),
+        "count": np.ones(len(starts), np.int64),
+    }
     return pa.table({name: number_column(column) for name, column in columns.items()}), long
 
 
-def _scramble(words: Any) -> Any:
+def _scramble(words: Words) -> Words:
     """Apply a bijective mixing function to integers.
 
     Without it, sequential strings such as "key 1000017" collide heavily in Arrow's hash table.
@@ -115,24 +129,24 @@ def _scramble(words: Any) -> Any:
     return words
 
 
-def _unscramble(scrambled: Any) -> Any:
+def _unscramble(scrambled: Words) -> Words:
     """Undo `_scramble`."""
     return (scrambled ^ (scrambled >> _HALF)) * _ODD_INVERSE
 
 
-def sum_doubles(doubles: Sequence[Any]) -> Any:
+def sum_doubles(doubles: Sequence[pa.Table]) -> pa.Table:
     """Merge tables with the columns first, last and count, summing the counts of equal strings."""
     grouped = aggregate(pa.concat_tables(doubles), [("count", "sum")], ["first", "last"])
     return grouped.rename_columns(["first", "last", "count"])
 
 
-def double_rows(doubles: Any, head: bytes) -> Any:
+def double_rows(doubles: pa.Table, head: bytes) -> pa.RecordBatch:
     """Convert a table from `sum_doubles` to (string, count) rows, prefixing each string with `head`."""
     words = [_unscramble(numbers_of(as_array(doubles.column(name)))) for name in ("first", "last")]
     return make_rows(decode_strings(words, head), as_array(doubles.column("count")))
 
 
-def count_runs(words: Any) -> tuple[Any, Any]:
+def count_runs(words: Words) -> tuple[Words, Integers]:
     """Return the sorted distinct non-zero words and their counts. Sorts `words` in place."""
     words.sort()
     starts = np.flatnonzero(words[1:] != words[:-1]) + 1
@@ -141,10 +155,10 @@ def count_runs(words: Any) -> tuple[Any, Any]:
     return words[starts], np.diff(starts, append=len(words))
 
 
-def sum_runs(runs: Sequence[tuple[Any, Any]]) -> tuple[Any, Any]:
+def sum_runs(runs: Sequence[tuple[Words, Integers]]) -> tuple[Words, Integers]:
     """Merge (words, counts) pairs into one pair with sorted, distinct words."""
-    words = np.concatenate([pair[0] for pair in runs])
-    counts = np.concatenate([pair[1] for pair in runs])
+    words = np.concatenate([words for words, _ in runs])
+    counts = np.concatenate([counts for _, counts in runs])
     if not len(words):
         return words, counts
     order = np.argsort(words)
@@ -153,7 +167,7 @@ def sum_runs(runs: Sequence[tuple[Any, Any]]) -> tuple[Any, Any]:
     return words[starts], np.add.reduceat(counts[order], starts)
 
 
-def decode_strings(words: Sequence[Any], head: bytes) -> Any:
+def decode_strings(words: Sequence[Words], head: bytes) -> pa.Array:
     """Convert integers back to a pa.binary() column, prefixing each string with `head`.
 
     `words` has one array per eight bytes of the strings.
@@ -164,24 +178,24 @@ def decode_strings(words: Sequence[Any], head: bytes) -> Any:
     cuts = np.zeros(count + 1, np.int32)
     for at, integers in enumerate(words):
         letters = integers.astype("<u8", copy=False).view(np.uint8)
-        cells[:, len(head) + SHORT * at :][:, :SHORT] = letters.reshape(-1, SHORT)
+        start = len(head) + SHORT * at
+        cells[:, start : start + SHORT] = letters.reshape(-1, SHORT)
         cuts[1:] += ((letters != 0).view(np.uint64) * _ONES >> np.uint64(56)).astype(np.int32)  # Sums eight flags.
     cuts[1:] += len(head)
     np.cumsum(cuts, out=cuts)
     letters = cells.reshape(-1)
-    return pa.Array.from_buffers(
-        pa.binary(), count, [None, pa.py_buffer(cuts), pa.py_buffer(letters.compress(letters != 0))]
-    )
+    data = letters.compress(letters != 0)
+    return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(cuts), pa.py_buffer(data)])
 
 
-def add_prefix(column: Any, head: bytes) -> Any:
+def add_prefix(column: pa.Array, head: bytes) -> pa.Array:
     """Prefix each string of a pa.BinaryArray with `head`."""
     if not head:
         return column
     return pc.binary_join_element_wise(binary_scalar(head), column, binary_scalar(b""))
 
 
-def remove_first_byte(column: Any) -> Any:
+def remove_first_byte(column: pa.Array) -> pa.Array:
     """Remove the first byte of each string of a pa.BinaryArray. No string may be empty."""
     raw, offsets = text_bytes(column)
     kept = np.ones(len(raw), bool)
@@ -190,7 +204,7 @@ def remove_first_byte(column: Any) -> Any:
     return pa.Array.from_buffers(pa.binary(), len(column), [None, pa.py_buffer(cuts), pa.py_buffer(raw[kept])])
 
 
-def as_array(column: Any) -> Any:
+def as_array(column: pa.ChunkedArray) -> pa.Array:
     """Return a table column as a single array."""
     if column.num_chunks == 1:
         return column.chunk(0)
@@ -201,7 +215,7 @@ _LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach th
 _FEW_ROWS = 8_000  # Up to this size, Arrow's hash table is faster than converting to integers.
 
 
-def count_rows(keys: Any) -> Any:
+def count_rows(keys: pa.Array) -> pa.RecordBatch:
     """Return unordered (key, count) rows for an encoded key column."""
     if len(keys) <= _FEW_ROWS:
         return make_rows(*pc.value_counts(keys).flatten())
@@ -220,44 +234,47 @@ class TextCounter:
 
     def __init__(self, short_max: int) -> None:
         self._short_max = short_max
-        self._integers: Any = None  # Pending short strings; 0 marks other strings.
+        self._integers: Words | None = None  # Pending short strings; 0 marks other strings.
         self._filled = 0  # Number of entries used in `_integers`.
-        self._slices: list[Any] = []  # Pending long strings.
+        self._slices: list[pa.Array] = []  # Pending long strings.
         self._slices_bytes = 0
-        self._pairs: list[Any] = []  # Pending two-integer strings.
+        self._pairs: list[pa.Table] = []  # Pending two-integer strings.
         self._pairs_bytes = 0
-        self._short: list[tuple[Any, Any]] = []  # Counted: distinct strings as integers, and their counts.
-        self._doubles: list[Any] = []  # Counted: tables from `sum_doubles`.
-        self._long: list[Any] = []  # Counted: (string, count) rows of long strings.
+        self._short: list[tuple[Words, Integers]] = []  # Counted: distinct strings as integers, and their counts.
+        self._doubles: list[pa.Table] = []  # Counted: tables from `sum_doubles`.
+        self._long: list[pa.RecordBatch] = []  # Counted: (string, count) rows of long strings.
         self._are_disjoint = True  # No string occurs in more than one of these three lists.
         self._rows = 0  # Total rows in the three lists.
         self._empty = 0
 
-    def add(self, texts: Any) -> None:
+    def add(self, texts: pa.Array) -> None:
         """Count a non-empty pa.BinaryArray without nulls."""
         if not self.add_short(texts):
             self._are_disjoint = False
             self.add_long(texts)
             self._group()  # User code may own the memory of `texts` and reuse it.
 
-    def add_short(self, texts: Any, skip: int = 0) -> bool:
+    def add_short(self, texts: pa.Array, skip: int = 0) -> bool:
         """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.
 
         Otherwise, count nothing and return False.
         """
         raw, offsets = text_bytes(texts)
         sizes = np.diff(offsets)
-        if np.count_nonzero(sizes > skip + DOUBLE) * 2 > len(sizes) or not raw.all():
+        are_mostly_long = np.count_nonzero(sizes > skip + DOUBLE) * 2 > len(sizes)
+        if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
             return False
         self._empty += int(np.count_nonzero(sizes == skip))
         doubles, long = load_strings(raw, offsets, self.reserve(len(sizes)), skip)
         self.add_doubles(doubles)
         if len(long):
             others = texts.take(number_column(long))
-            self.add_long(remove_first_byte(others) if skip else others)
+            if skip:
+                others = remove_first_byte(others)
+            self.add_long(others)
         return True
 
-    def reserve(self, count: int) -> Any:
+    def reserve(self, count: int) -> Words:
         """Reserve an array for `count` short strings as integers. The caller fills it; zeros are not counted."""
         if self._integers is None:
             self._integers = np.empty(self._short_max, np.uint64)
@@ -268,7 +285,7 @@ class TextCounter:
         self._filled += count
         return self._integers[self._filled - count : self._filled]
 
-    def add_doubles(self, doubles: Any) -> None:
+    def add_doubles(self, doubles: pa.Table) -> None:
         """Count two-integer strings, as returned by `load_doubles`."""
         if len(doubles):
             self._pairs.append(doubles)
@@ -276,7 +293,7 @@ class TextCounter:
         if self._pairs_bytes >= 8 * self._short_max:
             self._group_doubles()
 
-    def add_long(self, texts: Any) -> None:
+    def add_long(self, texts: pa.Array) -> None:
         """Count a pa.BinaryArray of strings that do not fit in integers."""
         if len(texts):
             self._slices.append(texts)
@@ -291,7 +308,7 @@ class TextCounter:
         self._fold()
         return self._rows > self._short_max // 4
 
-    def take(self, head: bytes = b"") -> Any:
+    def take(self, head: bytes = b"") -> pa.RecordBatch:
         """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `head`."""
         self._sort()
         self._group_doubles()
@@ -309,7 +326,9 @@ class TextCounter:
         self._long = []
         self._rows = 0
         self._empty = 0
-        joined = concat_rows(rows or [make_rows(pa.nulls(0, pa.binary()), pa.nulls(0, pa.int64()))])
+        if not rows:
+            rows.append(make_rows(pa.nulls(0, pa.binary()), pa.nulls(0, pa.int64())))
+        joined = concat_rows(rows)
         if are_disjoint:
             return joined
         return _summed([joined])
@@ -317,8 +336,10 @@ class TextCounter:
     def _sort(self) -> None:
         """Count the pending short strings."""
         if self._filled:
-            self._short.append(count_runs(self._integers[: self._filled]))
-            self._rows += len(self._short[-1][0])
+            assert self._integers is not None
+            words, counts = count_runs(self._integers[: self._filled])
+            self._short.append((words, counts))
+            self._rows += len(words)
             self._filled = 0
 
     def _group_doubles(self) -> None:
@@ -347,7 +368,7 @@ class TextCounter:
         self._rows = sum(len(texts) for texts, _ in self._short) + sum(map(len, self._doubles + self._long))
 
 
-def _summed(rows: Sequence[Any]) -> Any:
+def _summed(rows: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     """Merge batches of counts, summing the counts of equal strings."""
     grouped = aggregate(pa.Table.from_batches(rows), [("value", "sum")])
     return make_rows(as_array(grouped.column("key")), as_array(grouped.column("value_sum")))

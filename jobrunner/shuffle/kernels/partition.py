@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import number_column, numbers_of
+from jobrunner.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import encode_key, normalize_key, without_tags
 from jobrunner.functions.user_function import BadResult, prepare_function, reducer_number
@@ -28,7 +28,8 @@ from jobrunner.shuffle.kernels.columns import KeyColumns, column_offsets, concat
 
 HASH_VERSION = 1
 
-Words = np.ndarray[Any, np.dtype[np.uint64]]
+ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]
+
 
 _M1 = np.uint64(0xBF58476D1CE4E5B9)
 _M2 = np.uint64(0x94D049BB133111EB)
@@ -49,7 +50,7 @@ def _mix(x: Words) -> Words:
 _FACTORS: Words = _mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
 
 
-def hash_column(column: Any) -> Words:
+def hash_column(column: pa.Array) -> Words:
     """Return jrhash1 of each row of a binary or large_binary array without nulls."""
     if len(column) == 0:
         return np.empty(0, np.uint64)
@@ -68,7 +69,7 @@ def hash_column(column: Any) -> Words:
     return hashes
 
 
-def row_words(column: Any) -> tuple[Any, Any, Any, Words]:
+def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:
     """Prepare a column so that numpy can read its rows eight bytes at a time.
 
     Returns the start and length of each row, the padded data, and a view whose element i is the 64-bit integer that
@@ -85,14 +86,14 @@ def row_words(column: Any) -> tuple[Any, Any, Any, Words]:
     return offsets[:-1] - start, lengths, padded, words
 
 
-def _hash_long(hashes: Words, starts: Any, lengths: Any, padded: Any) -> None:
+def _hash_long(hashes: Words, starts: Integers, lengths: Integers, padded: Bytes) -> None:
     for row in np.flatnonzero(lengths > _LONG).tolist():
         body = padded[starts[row] : starts[row] + lengths[row]]
         digest = hashlib.blake2b(body.data, digest_size=8).digest()
         hashes[row] = np.uint64(int.from_bytes(digest, "little"))
 
 
-def partition_of(hashes: Words, reducers: int) -> "np.ndarray[Any, np.dtype[np.uint32]]":
+def partition_of(hashes: Words, reducers: int) -> ReducerNumbers:
     """Return the reducer of each key hash, in [0, reducers). `reducers` is at most 2^32."""
     return (((hashes >> np.uint64(32)) * np.uint64(reducers)) >> np.uint64(32)).astype(np.uint32)
 
@@ -100,12 +101,12 @@ def partition_of(hashes: Words, reducers: int) -> "np.ndarray[Any, np.dtype[np.u
 class PartitionFunction:
     """The user's partition function, for one attempt."""
 
-    def __init__(self, function: Any, reducers: int) -> None:
+    def __init__(self, function: object, reducers: int) -> None:
         self._function = prepare_function(function)
         self._reducers = reducers
         self._take_nothing("setup()", self._function.opening())
 
-    def numbers(self, keys: KeyColumns) -> "np.ndarray[Any, np.dtype[np.uint32]]":
+    def numbers(self, keys: KeyColumns) -> ReducerNumbers:
         """Return the reducer of each key. Raises BadResult."""
         if self._function.per_task:  # One of jobrunner's own, which takes a column of bytes.
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
@@ -117,10 +118,13 @@ class PartitionFunction:
         reducers = self._reducers
         for key in keys.to_list():
             number = call(key, reducers)
-            numbers.append(number if type(number) is int and 0 <= number < reducers else self._number(number, key))
+            if type(number) is int and 0 <= number < reducers:
+                numbers.append(number)
+            else:
+                numbers.append(self._number(number, key))
         return np.array(numbers, np.uint32)
 
-    def _call_normalized(self, key: Any, reducers: int) -> Any:
+    def _call_normalized(self, key: object, reducers: int) -> object:
         """Call the function so that equal keys, such as 1 and 1.0, get one reducer even if it uses `str(key)`."""
         try:
             return self._function.call(normalize_key(key), reducers)
@@ -131,19 +135,19 @@ class PartitionFunction:
         """Call close() on the user's function. Call this once, after the last key."""
         self._take_nothing("close()", self._function.closing())
 
-    def _number(self, result: Any, key: Any) -> int:
+    def _number(self, result: object, key: object) -> int:
         try:
             return reducer_number(result, key, self._reducers)
         except BadResult as error:
             raise TaskError(f"partition function {self._function.name}: {error}") from error
 
-    def _take_nothing(self, what: str, pairs: Iterable[Any]) -> None:
+    def _take_nothing(self, what: str, pairs: Iterable[object]) -> None:
         for pair in pairs:
             reason = "only map, combine and reduce functions can yield pairs"
             raise TaskError(f"partition function {self._function.name}: {what} yielded {pair!r:.200}: {reason}")
 
 
-def row_hashes(keys: Any, values: Any) -> Words:
+def row_hashes(keys: pa.Array, values: pa.Array) -> Words:
     """Return the digest hash of each (key, value) row. `values` may have any type from columns.py."""
     return _mix(_mix(_row_sums(keys)) ^ _hash_values(values))
 
@@ -161,7 +165,7 @@ class OutputDigest:
         self.value = (self.value + weight * total) % (1 << 64)
 
 
-def _row_sums(column: Any) -> Words:
+def _row_sums(column: pa.Array) -> Words:
     """Return the digest hash of each row of a binary or large_binary array without nulls.
 
     A row is read as the words at offsets 0, 8, 16, ..., plus its last 8 bytes if there is a remainder. Rows shorter
@@ -188,11 +192,12 @@ def _row_sums(column: Any) -> Words:
     return sums
 
 
-def _sums_of_one_width(column: Any, start: int, width: int) -> Words:
+def _sums_of_one_width(column: pa.Array, start: int, width: int) -> Words:
     """Compute `_row_sums` for fixed-width rows, one column of words at a time and without copying rows."""
     count = len(column)
     data = column.buffers()[2]
-    sums: Words = np.full(count, np.uint64((width + 1) * int(_G) & (1 << 64) - 1))
+    initial = (width + 1) * int(_G) % (1 << 64)
+    sums: Words = np.full(count, np.uint64(initial))
     words = np.empty(count, np.uint64)
     spare = np.empty(count, np.uint64)
     for offset in range(0, width, 8):
@@ -211,7 +216,7 @@ def _weigh(words: Words, offset: int, spare: Words | None = None) -> Words:
     return words
 
 
-def _hash_values(values: Any) -> Words:
+def _hash_values(values: pa.Array) -> Words:
     if pa.types.is_large_binary(values.type):
         return _row_sums(values) * _M2
     if pa.types.is_binary(values.type):
@@ -222,7 +227,9 @@ def _hash_values(values: Any) -> Words:
     if pa.types.is_int64(values.type):
         return _mix(bits + _G)
     nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
-    return _mix((np.where(nans, _NAN, bits) if nans.any() else bits) + _M1)
+    if nans.any():
+        bits = np.where(nans, _NAN, bits)
+    return _mix(bits + _M1)
 
 
 # The most frequent keys are estimated by sampling, and `status` reports them when a partition is skewed.
@@ -233,7 +240,8 @@ def _hash_values(values: Any) -> Words:
 _WHOLE_ROWS = 512
 _SAMPLE_MAX = 4096
 _KEPT_MAX = 1024
-_HELD_ROWS, _HELD_BYTES = 32_768, 1 << 20  # Pending samples are aggregated once they reach either limit.
+_HELD_ROWS = 32_768  # Pending samples are aggregated once they reach either limit.
+_HELD_BYTES = 1 << 20
 _SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
 _SHOWN_CHARS = 64
 
@@ -245,8 +253,9 @@ class HeavyHitters:
         self._rows = 0
         self._sampled = 0
         self._keys: list[KeyColumns] = []  # The most frequent so far, followed by pending samples.
-        self._weights: list[Any] = []  # The number of rows that each key represents.
-        self._held_rows = self._held_bytes = 0
+        self._weights: list[np.ndarray] = []  # The number of rows that each key represents.
+        self._held_rows = 0
+        self._held_bytes = 0
 
     def add(self, keys: Any, encode: Callable[[Any], KeyColumns] = lambda keys: keys) -> None:
         """Sample KeyColumns, or a table's column of keys if `encode` converts that to KeyColumns."""
@@ -268,15 +277,21 @@ class HeavyHitters:
     def heaviest(self) -> tuple[KeyWeight, ...]:
         """Return up to KEYS_MAX keys, most frequent first, omitting those too rare to estimate."""
         self._count()
-        least = 0 if self._sampled == self._rows else self._rows / _SHARE_MIN
         if not self._keys:
             return ()
-        kept = enumerate(zip(self._keys[0].encoded.to_pylist(), self._weights[0].tolist(), strict=True))
-        heaviest = nsmallest(KEYS_MAX, ((-rows, key, index) for index, (key, rows) in kept if rows > least))
-        keys = self._keys[0].take(number_column(np.array([index for *_, index in heaviest], np.int64))).to_list()
-        return tuple(KeyWeight(_shown(key), round(-rows)) for key, (rows, *_) in zip(keys, heaviest, strict=True))
+        (keys,) = self._keys
+        (weights,) = self._weights
+        least = 0.0
+        if self._sampled < self._rows:
+            least = self._rows / _SHARE_MIN
+        counts = weights.tolist()
+        encoded = keys.encoded.to_pylist()
+        frequent = [(-rows, encoded[index], index) for index, rows in enumerate(counts) if rows > least]
+        indices = [index for _, _, index in nsmallest(KEYS_MAX, frequent)]
+        heaviest = keys.take(number_column(np.array(indices, np.int64))).to_list()
+        return tuple(KeyWeight(_shown(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True))
 
-    def _hold(self, keys: KeyColumns, weights: Any) -> None:
+    def _hold(self, keys: KeyColumns, weights: np.ndarray) -> None:
         self._keys.append(keys)
         self._weights.append(weights)
         self._held_rows += len(keys)
@@ -291,22 +306,20 @@ class HeavyHitters:
         weights = np.bincount(groups, np.concatenate(self._weights))
         heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
         firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
-        keys = held.take(number_column(firsts[heaviest]))
-        self._keys = []
-        self._weights = []
-        self._held_rows = 0
+        self._keys = [held.take(number_column(firsts[heaviest]))]
+        self._weights = [weights[heaviest]]
+        self._held_rows = 0  # Only pending samples count towards the limits.
         self._held_bytes = 0
-        self._hold(keys, weights[heaviest])
-        self._held_rows = self._held_bytes = 0  # These are already counted.
 
 
-def _sample_rows(rows: int, size: int) -> Any:
+def _sample_rows(rows: int, size: int) -> Integers:
     """Choose `size` of `rows` row indices: one from each of `size` equal intervals, with deterministic jitter."""
     steps = np.arange(size, dtype=np.int64)
-    return steps * rows // size + (steps * 2_654_435_761 >> 7) % (rows // size)
+    jitter = (steps * 2_654_435_761 >> 7) % (rows // size)
+    return steps * rows // size + jitter
 
 
-def _shown(key: Any) -> str:
+def _shown(key: object) -> str:
     try:
         text = repr(key)
     except ValueError:  # Python refuses to print an int with thousands of digits.

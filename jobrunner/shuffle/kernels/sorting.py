@@ -8,12 +8,13 @@ If many keys repeat, only the distinct keys are sorted.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import number_column, numbers_of
+from jobrunner.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.functions.keys import fixed_width
 from jobrunner.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
 from jobrunner.shuffle.kernels.partition import row_words
@@ -25,35 +26,34 @@ _MANY_ROWS = 1 << 12  # Minimum size at which to check for repeated keys.
 _FEW = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
 _SAMPLE_ROWS_MIN, _SAMPLE_ROWS_MAX = 256, 2_048  # Sample size for detecting repeated keys.
 _HEAD_ROWS = 8  # Sample size for the initial estimate of the common prefix.
-_GATHER_ROWS, _GATHER_BYTES = 16_384, 1 << 20  # Rows are copied in chunks that fit in the CPU cache.
-
-Indices = np.ndarray[Any, np.dtype[np.int64]]
-Words = np.ndarray[Any, np.dtype[np.uint64]]
+_GATHER_ROWS = 16_384  # Rows are copied in chunks that fit in the CPU cache.
+_GATHER_BYTES = 1 << 20
 
 
 class _Ties(NamedTuple):
     """Rows that equal a neighbor in all bytes compared so far."""
 
-    positions: Indices  # Positions in the current order, ascending.
+    positions: Integers  # Positions in the current order, ascending.
     groups: Words  # The tie group of each position, ascending from 0.
 
 
 class _WordOrder(NamedTuple):
     """The result of one round of sorting by word."""
 
-    rows: Indices
+    rows: Integers
     ties: _Ties
     bytes_compared: int  # Number of complete leading bytes of the words that were compared.
 
 
-def sort_order(column: Any) -> Indices:
+def sort_order(column: pa.Array) -> Integers:
     """Return the indices that stably sort a binary column without nulls in bytewise order."""
     if len(column) < 2:
         return np.arange(len(column))
     if len(column) <= _FEW_ROWS:
         return np.array(numbers_of(pc.array_sort_indices(column)), np.int64)
     if has_repeated_keys(column):
-        return sort_groups(column)[0]
+        order, _ = sort_groups(column)
+        return order
     keys = _key_words(column)
     offset = keys.common_prefix_bytes()
     order, ties, bytes_compared = _sort_words(keys.words(None, offset))
@@ -63,11 +63,12 @@ def sort_order(column: Any) -> Indices:
         offset += bytes_compared
         ties, bytes_compared = _sort_ties(keys, order, ties, offset)
     rows = np.sort(order[ties.positions])
-    order[ties.positions] = rows[numbers_of(pc.sort_indices(column.take(number_column(rows))))]
+    tied_keys = column.take(number_column(rows))
+    order[ties.positions] = rows[numbers_of(pc.sort_indices(tied_keys))]
     return order
 
 
-def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Indices, ties: _Ties, offset: int) -> tuple[_Ties, int]:
+def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties, offset: int) -> tuple[_Ties, int]:
     """Sort each tie group in `order` by the word at byte `offset`; all earlier bytes are equal.
 
     Returns the remaining ties and the number of bytes compared.
@@ -91,7 +92,8 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Indices, ties: _Ties, 
         is_unsorted[groups[unequal]] = True
         some = np.flatnonzero(is_unsorted[groups])
         moved = some[np.lexsort((words[some], groups[some]))]
-        order[positions[some]], words[some] = rows[moved], words[moved]
+        order[positions[some]] = rows[moved]
+        words[some] = words[moved]
     left = _find_ties((words[1:] != words[:-1]) | ~same_group)
     return _Ties(positions[left.positions], left.groups), 8
 
@@ -150,10 +152,11 @@ def _sort_words(words: Words, groups: Words | None = None) -> _WordOrder:
     packed.sort()
     differs = (packed[1:] ^ packed[:-1]) > layout.row_mask
     packed &= layout.row_mask
-    return _WordOrder(packed.view(np.int64), _find_ties(differs), (64 - layout.dropped_bits) // 8)
+    bytes_compared = (64 - layout.dropped_bits) // 8
+    return _WordOrder(packed.view(np.int64), _find_ties(differs), bytes_compared)
 
 
-def _find_ties(differs: Any) -> _Ties:
+def _find_ties(differs: np.ndarray) -> _Ties:
     """Find the rows that equal a neighbor. `differs[i]` is True if rows i and i + 1 differ."""
     is_tie = np.zeros(len(differs) + 1, np.bool_)
     is_tie[1:] = ~differs
@@ -166,16 +169,22 @@ def _find_ties(differs: Any) -> _Ties:
     return _Ties(positions, groups)
 
 
-def has_repeated_keys(column: Any) -> bool:
+def has_repeated_keys(column: pa.Array) -> bool:
     """Estimate from a sample whether more than a quarter of the keys are duplicates. False for few keys."""
     if len(column) < _MANY_ROWS:
         return False
     size = min(max(len(column) // 64, _SAMPLE_ROWS_MIN), _SAMPLE_ROWS_MAX)
-    sample = column.take(number_column(np.arange(0, len(column), -(-len(column) // size))))
+    stride = _stride(len(column), samples=size)
+    sample = column.take(number_column(np.arange(0, len(column), stride)))
     return len(sample.unique()) * 4 < len(sample) * 3
 
 
-def sort_groups(column: Any) -> tuple[Indices, Indices]:
+def _stride(rows: int, *, samples: int) -> int:
+    """Return the smallest step that selects at most `samples` of `rows` rows."""
+    return (rows + samples - 1) // samples
+
+
+def sort_groups(column: pa.Array) -> tuple[Integers, Integers]:
     """Return `sort_order` and the number of rows of each distinct key, in that order. Fast if many keys repeat."""
     encoded = column.dictionary_encode()
     indices = numbers_of(encoded.indices)
@@ -190,8 +199,8 @@ def sort_groups(column: Any) -> tuple[Indices, Indices]:
 
 
 def sorted_chunks(
-    rows: Any, order: Indices, key_order: Indices | None = None, *, bytes_max: int = _GATHER_BYTES
-) -> Iterator[Any]:
+    rows: pa.RecordBatch, order: Integers, key_order: Integers | None = None, *, bytes_max: int = _GATHER_BYTES
+) -> Iterator[pa.RecordBatch]:
     """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order.
 
     `key_order` names other rows with the same keys. Reading one row for all keys of a group avoids cache misses.
@@ -199,13 +208,15 @@ def sorted_chunks(
     if not len(order):
         return
     takers = list(map(_taker, rows.columns))
-    orders = [order if key_order is None else key_order, order, order]
+    if key_order is None:
+        key_order = order
+    orders = [key_order, order, order]  # For the columns key, value and original.
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
         yield make_rows(*(take(some[start : start + count]) for take, some in zip(takers, orders, strict=False)))
 
 
-def _taker(column: Any) -> Callable[[Indices], Any]:
+def _taker(column: pa.Array) -> Callable[[Integers], pa.Array]:
     """Return a function that gathers rows of a column. For fixed-width rows, numpy is faster than Arrow's take."""
     cells = cells_of(column)
     if cells is None:
@@ -213,7 +224,7 @@ def _taker(column: Any) -> Callable[[Indices], Any]:
     return lambda some: fixed_width(cells.take(some, axis=0, mode="clip"))
 
 
-def sort_rows(rows: Any) -> Any:
+def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
     """Stably sort rows by key."""
     if len(rows) < 2:
         return rows
@@ -221,7 +232,7 @@ def sort_rows(rows: Any) -> Any:
     return make_rows(*(_taker(column)(order) for column in rows.columns))
 
 
-def first_words(column: Any) -> Words:
+def first_words(column: pa.Array) -> Words:
     """Return the first eight bytes of each row, zero-padded, as order-preserving integers."""
     return _key_words(column).words(None, 0)
 
@@ -231,7 +242,7 @@ def first_word(key: bytes) -> np.uint64:
     return np.uint64(int.from_bytes(key[:8].ljust(8, b"\0"), "big"))
 
 
-def _key_words(column: Any) -> "_KeyWords | _FixedKeyWords":
+def _key_words(column: pa.Array) -> "_KeyWords | _FixedKeyWords":
     cells = cells_of(column)
     if cells is None:
         return _KeyWords(column)
@@ -241,12 +252,12 @@ def _key_words(column: Any) -> "_KeyWords | _FixedKeyWords":
 class _KeyWords:
     """A view of a binary column that reads eight bytes per row at a time."""
 
-    def __init__(self, column: Any) -> None:
+    def __init__(self, column: pa.Array) -> None:
         self._starts, self._lengths, self._raw, self._words = row_words(column)
 
     def common_prefix_bytes(self) -> int:
         """Return the length of the prefix common to all rows."""
-        some = slice(None, None, -(-len(self._starts) // _HEAD_ROWS))
+        some = slice(None, None, _stride(len(self._starts), samples=_HEAD_ROWS))
         heads = [
             self._raw[start : start + size].tobytes()
             for start, size in zip(self._starts[some], self._lengths[some], strict=True)
@@ -264,42 +275,45 @@ class _KeyWords:
                 break
         return min(offset, longest)
 
-    def words(self, rows: Indices | None, offset: int) -> Words:
+    def words(self, rows: Integers | None, offset: int) -> Words:
         """Return bytes [offset, offset + 8) of the given rows (all if None) as order-preserving integers.
 
         Bytes past the end of a row are zero.
         """
         if rows is None:
             starts = self._starts
+            lengths = self._lengths
         else:
             starts = self._starts[rows]
-        left = np.clip((self._lengths if rows is None else self._lengths[rows]) - offset, 0, 8)
+            lengths = self._lengths[rows]
+        left = np.clip(lengths - offset, 0, 8)
         words: Words = self._words[np.minimum(starts + offset, len(self._words) - 1)].byteswap()
         words &= _MASK[left]
         return words
 
-    def lengths(self, rows: Indices) -> Indices:
-        lengths: Indices = self._lengths[rows]
+    def lengths(self, rows: Integers) -> Integers:
+        lengths: Integers = self._lengths[rows]
         return lengths
 
 
 class _FixedKeyWords:
     """A zero-copy `_KeyWords` for fixed-width rows, given as a byte matrix."""
 
-    def __init__(self, cells: Any) -> None:
+    def __init__(self, cells: Bytes) -> None:
         self._cells = cells
         self._width = cells.shape[1]
 
     def common_prefix_bytes(self) -> int:
         first = self._cells[0]
-        differs = (self._cells[:: -(-len(self._cells) // _HEAD_ROWS)] != first).any(axis=0)
+        sample = self._cells[:: _stride(len(self._cells), samples=_HEAD_ROWS)]
+        differs = (sample != first).any(axis=0)
         if differs.any():
             longest = int(differs.argmax())
         else:
             longest = self._width
         return next((i for i in range(longest) if (self._cells[:, i] != first[i]).any()), longest)
 
-    def words(self, rows: Indices | None, offset: int) -> Words:
+    def words(self, rows: Integers | None, offset: int) -> Words:
         cells = self._cells
         width = self._width
         if width < 8:
@@ -308,10 +322,12 @@ class _FixedKeyWords:
             cells[:, : self._width] = self._cells
         start = min(offset, width - 8)
         words: Words = np.ndarray((len(cells),), ">u8", cells, start, (width,))
-        words = (words if rows is None else words[rows]).astype(np.uint64)
+        if rows is not None:
+            words = words[rows]
+        words = words.astype(np.uint64)
         if offset > start:
             words <<= np.uint64(8 * (offset - start))
         return words
 
-    def lengths(self, rows: Indices) -> Indices:
+    def lengths(self, rows: Integers) -> Integers:
         return np.full(len(rows), self._width)

@@ -19,14 +19,19 @@ because clients also import this module.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from jobrunner.functions.decorators import blocks
 
 if TYPE_CHECKING:
+    import numpy as np
     import pyarrow as pa
 
-_BLANK = 32
+    from jobrunner.encoding.arrow import Bytes, Integers
+    from jobrunner.shuffle.kernels.key_counts import TextCounter
+
+_BLANK = ord(" ")
+_NEWLINE = ord("\n")
 _RARE_SPACES = b"\t\v\f\r\x1c\x1d\x1e\x1f"
 _SPACES = bytes.maketrans(b"\n" + _RARE_SPACES, b" " * (1 + len(_RARE_SPACES)))
 _UNICODE_SPACES = [
@@ -63,23 +68,23 @@ def split_words(texts: "pa.Array | pa.ChunkedArray") -> "pa.StringArray":
     return _words(_replace_unicode_spaces(joined.to_pybytes()).translate(_SPACES), np.equal)
 
 
-def _words(text: bytes, is_space: Any) -> "pa.StringArray":
+def _words(text: bytes, is_space: "np.ufunc") -> "pa.StringArray":
     """Split text whose only whitespace is spaces and newlines, which `is_space(codes, _BLANK)` must identify."""
     import numpy as np
     import pyarrow as pa
 
     codes = np.frombuffer(text, np.uint8)
     ends = []
-    gone = 0
+    gone = 0  # The spaces so far, which the result does not contain.
     for start in range(0, len(codes), _CHUNK_BYTES):
         cuts = np.flatnonzero(is_space(codes[start : start + _CHUNK_BYTES], _BLANK))
-        cuts += np.arange(start - gone, start - gone - len(cuts), -1)
+        cuts += np.arange(start - gone, start - gone - len(cuts), -1)  # Their positions among the letters.
         ends.append(cuts)
         gone += len(cuts)
     bounds = np.concatenate([[0], *ends, [len(codes) - gone]], dtype=np.int32, casting="same_kind")
-    real = bounds[1:] != bounds[:-1]
-    if not real.all():
-        bounds = bounds[np.concatenate(([True], real))]
+    is_word = bounds[1:] != bounds[:-1]
+    if not is_word.all():
+        bounds = bounds[np.concatenate(([True], is_word))]
     letters = text.translate(None, b" \n")
     return pa.Array.from_buffers(pa.string(), len(bounds) - 1, [None, pa.py_buffer(bounds), pa.py_buffer(letters)])
 
@@ -93,11 +98,11 @@ def _replace_unicode_spaces(block: bytes) -> bytes:
     return block
 
 
-def _has_only_simple_whitespace(codes: Any) -> bool:
+def _has_only_simple_whitespace(codes: "Bytes") -> bool:
     """Return whether spaces and newlines are the only whitespace or control characters in the text."""
     import numpy as np
 
-    return int(np.count_nonzero(codes < _BLANK)) == int(np.count_nonzero(codes == 10))
+    return int(np.count_nonzero(codes < _BLANK)) == int(np.count_nonzero(codes == _NEWLINE))
 
 
 @blocks
@@ -108,7 +113,7 @@ class WordCounter:
     """
 
     def __init__(self) -> None:
-        self._counter: Any = None
+        self._counter: TextCounter | None = None
 
     def __call__(self, block: bytes) -> "pa.Table | None":
         import numpy as np
@@ -119,7 +124,7 @@ class WordCounter:
         if self._counter is None:
             self._counter = TextCounter(_SHORT_MAX)
         text = _Text(block)
-        if text.zeros:
+        if text.has_zeros:
             self._counter.add(_words(text.bytes, np.equal).view(pa.binary()))
         else:
             starts = []
@@ -147,6 +152,7 @@ class WordCounter:
     def _take_counts(self) -> "pa.Table":
         import pyarrow as pa
 
+        assert self._counter is not None
         rows = self._counter.take()
         return pa.table({"key": rows["key"].view(pa.string()), "value": rows["value"]})
 
@@ -163,28 +169,28 @@ class _Text:
         self.bytes = b" " + _replace_unicode_spaces(block) + b" " * SHORT
         self.codes = np.frombuffer(self.bytes, np.uint8)
         self._only_spaces = _has_only_simple_whitespace(self.codes)
-        self.zeros = not self._only_spaces and b"\x00" in block
+        self.has_zeros = not self._only_spaces and b"\x00" in block
         if not self._only_spaces:
             self.bytes = self.bytes.translate(_SPACES)
             self.codes = np.frombuffer(self.bytes, np.uint8)
         self.eight_bytes = every_eight_bytes(self.codes)
 
-    def bounds(self) -> Iterator[tuple[Any, Any]]:
+    def bounds(self) -> Iterator[tuple["Integers", "Integers"]]:
         """Yield the positions of the spaces before and after each word. Adjacent spaces delimit an empty word."""
         import numpy as np
 
-        ends = np.less_equal if self._only_spaces else np.equal
+        is_space = np.less_equal if self._only_spaces else np.equal
         last = 0
         stop = len(self.eight_bytes)
         for start in range(1, stop, _CHUNK_BYTES):
-            spaces = ends(self.codes[start : min(start + _CHUNK_BYTES, stop)], _BLANK).nonzero()[0]
+            spaces = is_space(self.codes[start : min(start + _CHUNK_BYTES, stop)], _BLANK).nonzero()[0]
             if len(spaces):
                 bounds = np.concatenate(([last - start], spaces))
                 bounds += start
                 yield bounds[:-1], bounds[1:]
                 last = int(bounds[-1])
 
-    def slices(self, starts: Any, ends: Any) -> "pa.BinaryArray":
+    def slices(self, starts: "Integers", ends: "Integers") -> "pa.BinaryArray":
         """Return the words at these positions."""
         import numpy as np
         import pyarrow as pa
@@ -193,6 +199,8 @@ class _Text:
 
         count = len(starts)
         cuts = np.empty(2 * count + 1, np.int32)  # Alternating word and gap offsets.
-        cuts[0:-1:2], cuts[1::2], cuts[-1] = starts, ends, len(self.bytes)
+        cuts[0:-1:2] = starts
+        cuts[1::2] = ends
+        cuts[-1] = len(self.bytes)
         both = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), pa.py_buffer(self.bytes)])
         return both.take(number_column(np.arange(0, 2 * count, 2)))

@@ -6,13 +6,12 @@ Strings and numbers are converted a column at a time. Nulls and other types are 
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
+from jobrunner.encoding.arrow import Bytes, NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
 from jobrunner.functions.keys import encode_ints, fixed_width
 from jobrunner.functions.reducers import BuiltinReducer, Mean, Sum, TopK
 from jobrunner.functions.user_function import BadPair
@@ -29,8 +28,8 @@ class BareRows(msgspec.Struct, frozen=True):
     """Unencoded rows with fixed-width keys and fixed-width values."""
 
     tags: tuple[bytes, bytes]
-    keys: Any  # A byte matrix.
-    values: Any
+    keys: Bytes
+    values: Bytes
 
     @property
     def bytes(self) -> int:
@@ -39,21 +38,27 @@ class BareRows(msgspec.Struct, frozen=True):
         return width * len(self.keys)
 
 
-def bare_rows(keys: Any, values: Any) -> BareRows | None:
+def bare_rows(keys: pa.Array, values: pa.Array) -> BareRows | None:
     """Return the columns as BareRows, or None unless both are fixed-width strings or bytes."""
-    (key_tag, raw_keys), (value_tag, raw_values) = _raw_text(keys), _raw_text(values)
+    key_tag, raw_keys = _raw_text(keys)
+    value_tag, raw_values = _raw_text(values)
     if not key_tag or not value_tag:
         return None
     key_cells = cells_of(raw_keys)
     value_cells = cells_of(raw_values)
     if key_cells is None or value_cells is None:
         return None
-    # User code may own writable memory and reuse it.
-    key_cells, value_cells = (cells.copy() if cells.flags.writeable else cells for cells in (key_cells, value_cells))
-    return BareRows((key_tag, value_tag), key_cells, value_cells)
+    return BareRows((key_tag, value_tag), _owned(key_cells), _owned(value_cells))
 
 
-def join_rows(held: Sequence[Any]) -> Any:
+def _owned(cells: Bytes) -> Bytes:
+    """Copy writable memory, because user code may own it and reuse it."""
+    if cells.flags.writeable:
+        return cells.copy()
+    return cells
+
+
+def join_rows(held: Sequence[pa.RecordBatch | BareRows]) -> pa.RecordBatch:
     """Concatenate one or more row batches and BareRows into a single batch.
 
     BareRows of the same shape are copied only once.
@@ -65,10 +70,11 @@ def join_rows(held: Sequence[Any]) -> Any:
         return concat_rows([join_rows([rows]) for rows in held])
     key_tag, value_tag = held[0].tags
     keys = _tagged_cells([rows.keys for rows in held], key_tag)
-    return make_rows(keys, _tagged_cells([rows.values for rows in held], value_tag))
+    values = _tagged_cells([rows.values for rows in held], value_tag)
+    return make_rows(keys, values)
 
 
-def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[Any, Any]]:
+def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[pa.Array, pa.Array | None]]:
     """Yield a table's key and value columns in chunks of about `bytes_max` bytes. Values are None if `keys_only`.
 
     Raises BadPair if the columns are not `key` and `value`.
@@ -77,31 +83,36 @@ def table_chunks(table: Any, *, bytes_max: int, keys_only: bool) -> Iterator[tup
         wanted = "a pa.RecordBatch or pa.Table with columns key and value"
         raise BadPair(f"expected {wanted}, got {table!r:.200} of type {type(table).__name__}")
     names = list(table.schema.names)
+    wanted_names = [["key", "value"], ["value", "key"]]
+    allowed = "key and value"
     if keys_only:
-        wanted_names = [["key"], ["key", "value"], ["value", "key"]]
-    else:
-        wanted_names = [["key", "value"], ["value", "key"]]
+        wanted_names.append(["key"])
+        allowed = "key and optionally value"
     if names not in wanted_names:
-        allowed = "key and value"
-        if keys_only:
-            allowed = "key and optionally value"
         raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
-    for chunk in table.to_batches() if isinstance(table, pa.Table) else [table]:
+    chunks = [table]
+    if isinstance(table, pa.Table):
+        chunks = table.to_batches()
+    for chunk in chunks:
         if not len(chunk):
             continue
         rows_max = max(1, bytes_max * len(chunk) // (chunk.nbytes + 1))
         for start in range(0, len(chunk), rows_max):
             some = chunk.slice(start, rows_max)
-            yield _plain(some.column("key")), None if keys_only else _plain(some.column("value"))
+            keys = _plain(some.column("key"))
+            if keys_only:
+                yield keys, None
+            else:
+                yield keys, _plain(some.column("value"))
 
 
-def table_pairs(table: Any) -> Iterator[tuple[Any, Any]]:
+def table_pairs(table: object) -> Iterator[tuple[object, object]]:
     """Yield the rows of a table as pairs of Python values. Raises BadPair."""
     for keys, values in table_chunks(table, bytes_max=1 << 22, keys_only=False):
         yield from zip(_values(keys), _values(values), strict=True)
 
 
-def rows_of(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
+def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.RecordBatch:
     """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue."""
     column = _mapped(keys, values, reducer)
     if reducer is None:
@@ -122,7 +133,7 @@ class CountedKeys:
         self._counter = TextCounter(short_max)
         self._tag = b""  # First byte of the encoded keys in the counter.
 
-    def add(self, keys: Any) -> Iterator[Any]:
+    def add(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
         """Count a non-empty table column. Yields (key, count) rows when the counter is full."""
         tag, raw = _raw_text(keys)
         yield from self._turn_to(tag)
@@ -133,7 +144,7 @@ class CountedKeys:
             encoded = column_keys(keys)
             yield with_first_originals(count_rows(encoded.encoded), encoded)
 
-    def add_encoded(self, keys: Any) -> Iterator[Any]:
+    def add_encoded(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
         """Count a non-empty encoded column. Yields rows when the counter is full."""
         tag = common_first_byte(keys)
         if tag in (_STR, _BYTES):
@@ -143,26 +154,27 @@ class CountedKeys:
                 return
         yield count_rows(keys)
 
-    def _turn_to(self, tag: bytes) -> Iterator[Any]:
+    def _turn_to(self, tag: bytes) -> Iterator[pa.RecordBatch]:
         """Switch to keys with this tag, yielding the rows counted under the previous one."""
         if tag != self._tag:
             yield from self.take()
             self._tag = tag
 
-    def _take_some(self) -> Iterator[Any]:
+    def _take_some(self) -> Iterator[pa.RecordBatch]:
         if self._counter.full():
             yield self._counter.take(self._tag)
 
-    def take(self) -> Iterator[Any]:
+    def take(self) -> Iterator[pa.RecordBatch]:
         """Yield the remaining rows."""
         if self._tag:
             yield self._counter.take(self._tag)
             self._tag = b""
 
 
-def column_keys(keys: Any) -> KeyColumns:
+def column_keys(keys: pa.Array) -> KeyColumns:
     """Encode a table's column of keys, of any Arrow type. Raises UnsupportedKey."""
-    if (encoded := _encode_natively(keys)) is not None:
+    encoded = _encode_natively(keys)
+    if encoded is not None:
         return KeyColumns(encoded)
     try:
         distinct = keys.dictionary_encode("encode")
@@ -171,7 +183,7 @@ def column_keys(keys: Any) -> KeyColumns:
     return key_columns(_values(distinct.dictionary)).take(distinct.indices)
 
 
-def _encode_natively(column: Any) -> Any:
+def _encode_natively(column: pa.Array) -> pa.Array | None:
     """Encode a column of strings, bytes, ints or nulls like keys. Return None for any other column."""
     tag, raw = _raw_text(column)
     if tag:
@@ -183,7 +195,7 @@ def _encode_natively(column: Any) -> Any:
     return None
 
 
-def _plain(column: Any) -> Any:
+def _plain(column: pa.Array) -> pa.Array:
     """Normalize a column's physical layout, such as dictionary encoding, without changing its values."""
     kind = column.type
     if pa.types.is_dictionary(kind):
@@ -198,7 +210,7 @@ def _plain(column: Any) -> Any:
     return column
 
 
-def _raw_text(keys: Any) -> tuple[bytes, Any]:
+def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
     """Return the tag and raw bytes of a string or binary column without nulls. The tag is empty for other columns."""
     if keys.null_count == 0 and pa.types.is_string(keys.type):
         return _STR, keys.view(pa.binary())
@@ -207,39 +219,41 @@ def _raw_text(keys: Any) -> tuple[bytes, Any]:
     return b"", None
 
 
-def _with_tag(raw: Any, tag: bytes) -> Any:
+def _with_tag(raw: pa.Array, tag: bytes) -> pa.Array:
     cells = cells_of(raw)
     if cells is not None:  # Fast path for fixed-width rows.
         return _tagged_cells([cells], tag)
     return add_prefix(raw, tag)
 
 
-def _tagged_cells(parts: Sequence[Any], tag: bytes) -> Any:
+def _tagged_cells(parts: Sequence[Bytes], tag: bytes) -> pa.Array:
     cells = np.empty((sum(map(len, parts)), parts[0].shape[1] + 1), np.uint8)
     end = 0
     for part in parts:
         start = end
-        end = end + len(part)
+        end += len(part)
         copy_cells(part, cells[start:end, 1:])
         cells[start:end, 0] = tag[0]  # These rows are still in the CPU cache.
     return fixed_width(cells)
 
 
-def _mapped(keys: Any, values: Any, reducer: BuiltinReducer | None) -> Any:
+def _mapped(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
     """Return the column that `partial_column` would build from these values. Raises BadValue."""
     kind = values.type
     adds = isinstance(reducer, Sum | Mean)
     if values.null_count == 0:
-        is_small = (pa.types.is_integer(kind) and kind != pa.uint64()) or (pa.types.is_boolean(kind) and adds)
-        if is_small or pa.types.is_float64(kind):
-            numbers = numbers_of(values.cast(pa.int64()) if is_small else values)
-            return partial_numbers(numbers.copy(), reducer)  # User code may own this memory and reuse it.
+        fits_int64 = pa.types.is_integer(kind) and kind != pa.uint64()
+        # The numbers are copied, because user code may own their memory and reuse it.
+        if fits_int64 or (pa.types.is_boolean(kind) and adds):
+            return partial_numbers(numbers_of(values.cast(pa.int64())).copy(), reducer)
+        if pa.types.is_float64(kind):
+            return partial_numbers(numbers_of(values).copy(), reducer)
     if not adds and (encoded := _encode_natively(values)) is not None:
         return encoded
     return partial_column(_values(keys), _values(values), reducer)
 
 
-def distinct_values(keys: Any, values: Any) -> Any:
+def distinct_values(keys: pa.Array, values: pa.Array) -> pa.Array:
     """Encode a table's values like keys, for Distinct(). Raises BadValue."""
     encoded = _encode_natively(values)
     if encoded is None:
@@ -247,7 +261,7 @@ def distinct_values(keys: Any, values: Any) -> Any:
     return encoded
 
 
-def _values(column: Any) -> list[Any]:
+def _values(column: pa.Array) -> list[object]:
     try:
         return python_values(column)
     except NoPythonValue as error:

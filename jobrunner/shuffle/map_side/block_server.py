@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import msgspec
 from aiohttp import web
@@ -32,6 +32,8 @@ from jobrunner.shuffle.files.blocks import (
     read_index,
     read_range,
 )
+
+Result = TypeVar("Result")
 
 _STAGE = re.compile(r"[\w-]+")
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
@@ -55,7 +57,7 @@ def blocks_handler(
             return web.Response(status=400, text=f"{error}\n")
         if not _STAGE.fullmatch(query.stage) or query.reducer < 0:
             return web.Response(status=400, text="no such stage or reducer\n")
-        frames = await _in_thread(list, _frames(root, query, index_of))
+        frames = await _in_thread(lambda: list(_frames(root, query, index_of)))
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = sum(HEADER.size + frame.length for frame in frames)
         with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
@@ -104,8 +106,10 @@ async def _send(request: web.Request, response: web.StreamResponse, frames: list
     transport = request.transport
     if transport is None:
         raise ConnectionResetError("the reducer hung up")
-    plain = transport.get_extra_info("sslcontext") is None
-    chunks = _chunks(frames, whole_max=_READ_BYTES_MAX if plain else None)
+    whole_max = None
+    if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
+        whole_max = _READ_BYTES_MAX
+    chunks = _chunks(frames, whole_max=whole_max)
     while chunk := await _in_thread(next, chunks, b""):
         if isinstance(chunk, bytes):
             await response.write(chunk)
@@ -120,15 +124,18 @@ def _chunks(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[byte
     held: list[bytes] = []
     size = 0
     for frame in frames:
-        large = whole_max is not None and frame.length > whole_max
-        for data in chain((frame.header,), read_range(frame.path, frame.offset, 0 if large else frame.length)):
+        is_large = whole_max is not None and frame.length > whole_max
+        body: Iterable[bytes] = ()
+        if not is_large:
+            body = read_range(frame.path, frame.offset, frame.length)
+        for data in chain((frame.header,), body):
             held.append(data)
             size += len(data)
             if size >= CHUNK_BYTES:
                 yield b"".join(held)
                 held = []
                 size = 0
-        if large:
+        if is_large:
             if held:
                 yield b"".join(held)
                 held = []
@@ -169,7 +176,7 @@ async def _writable(socket: int) -> None:
         loop.remove_writer(socket)
 
 
-async def _in_thread(call: Callable[..., Any], *arguments: object) -> Any:
+async def _in_thread(call: Callable[..., Result], *arguments: object) -> Result:
     """Run a call like asyncio.to_thread, but wait for the thread to finish on cancellation.
 
     Otherwise the caller could close files that the thread is still using.

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import number_column
+from jobrunner.encoding.arrow import Integers, number_column
 from jobrunner.formats.values.object_reuse import (
     IMMUTABLE,
     SIZE_CHECK_PAIRS,
@@ -70,7 +70,7 @@ _CHUNK_BYTES_MIN = 1 << 20  # The objects of a chunk may take this much memory, 
 _LONG_STEP = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
-_FLAT_BYTES: dict[Any, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
+_FLAT_BYTES: dict[type, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
 _TABLE_BYTES = 216  # The same for a set, a dict or an instance.
 
 _PAIR_TYPES = {tuple, list}
@@ -78,7 +78,7 @@ _SMALL = IMMUTABLE - {str, bytes}
 _NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}
 
 
-def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
+def chunks(items: Iterable[object]) -> Iterator[list[object]]:
     """Split `items` into lists of up to CHUNK items, using shorter lists while items are large."""
     source = iter(items)
     count = CHUNK
@@ -90,7 +90,7 @@ def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
             count = min(CHUNK, count * 8)
 
 
-def take_some(source: Iterator[Any], count: int) -> list[Any]:
+def take_some(source: Iterator[object], count: int) -> list[Any]:
     """Take up to `count` items, stopping early at a large one. Sizes are checked every SIZE_CHECK_PAIRS items.
 
     If the first item is a list, all lists are copied, because user code may refill them.
@@ -114,18 +114,19 @@ def counted_keys(items: list[Any]) -> list[Any]:
     RefilledList.
     """
     kinds = set(map(type, items))
-    one = 1
+    one = 1  # An identity test excludes True and 1.0.
     if not any(issubclass(kind, tuple | list) for kind in kinds):
         return items
     if kinds == {tuple}:
         with suppress(ValueError):
-            if len(keys := [key for key, value in items if value is one]) == len(items):
+            keys = [key for key, value in items if value is one]
+            if len(keys) == len(items):
                 return keys
     check_lists(items, kinds)
     return list(map(_counted_key, items))
 
 
-def _counted_key(item: Any) -> Any:
+def _counted_key(item: object) -> object:
     if not isinstance(item, tuple | list) or len(item) != 2:
         return item
     key, value = item
@@ -137,7 +138,7 @@ def _counted_key(item: Any) -> Any:
     )
 
 
-def unzip(pairs: list[Any]) -> tuple[list[Any], list[Any]]:
+def unzip(pairs: list[Any]) -> tuple[list[object], list[object]]:
     """Split pairs into keys and values. Raises RefilledList, or BadPair naming the first item that is not a pair."""
     kinds = set(map(type, pairs))
     check_lists(pairs, kinds)
@@ -149,13 +150,15 @@ def unzip(pairs: list[Any]) -> tuple[list[Any], list[Any]]:
     return [key for key, _ in map(_checked_pair, pairs)], [pair[1] for pair in pairs]
 
 
-def _checked_pair(pair: Any) -> Any:
+def _checked_pair(pair: object) -> Any:
     if not isinstance(pair, tuple | list) or len(pair) != 2:
         raise BadPair(describe_non_pair(pair))
     return pair
 
 
-def partial_column(keys: list[Any], values: list[Any], reducer: BuiltinReducer | None, kind: type | None = None) -> Any:
+def partial_column(
+    keys: list[object], values: list[Any], reducer: BuiltinReducer | None, kind: type | None = None
+) -> pa.Array:
     """Return map values as a column. For Sum() and Mean(), it holds their partial results. Raises BadValue.
 
     `keys` is used in error messages. `kind` is the type of all values, if it is known.
@@ -171,7 +174,7 @@ def partial_column(keys: list[Any], values: list[Any], reducer: BuiltinReducer |
     return partial_numbers(numbers, reducer)
 
 
-def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
+def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.Array:
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
         numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
@@ -182,7 +185,9 @@ def partial_numbers(numbers: Any, reducer: BuiltinReducer | None) -> Any:
 
 def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[Any] | None:
     """Append the keys of leading (str, `same`) pairs to `keys`. Return the remaining pairs, if there are any."""
-    type_, tuple_, str_ = type, tuple, str  # Locals are faster than built-ins.
+    type_ = type  # Locals are faster than built-ins.
+    tuple_ = tuple
+    str_ = str
     for pair in pairs:
         if type_(pair) is not tuple_:
             break
@@ -209,12 +214,12 @@ class _Chunk:
     it, so the last loop copies or pickles a mutable value before it advances the iterator.
     """
 
-    def __init__(self, first: Any, reducer: BuiltinReducer | None, bytes_max: int) -> None:
+    def __init__(self, first: object, reducer: BuiltinReducer | None, bytes_max: int) -> None:
         key, value = _checked_pair(first)
         self.keys: list[Any] = []
         self.are_counts = type(key) is str and type(value) is int and -_INT64_END <= value < _INT64_END
         self._first = value
-        self._scalars: list[Any] = []
+        self._scalars: list[object] = []
         if type(value) in IMMUTABLE or isinstance(value, np.number):
             self._captured = None
         else:
@@ -238,7 +243,8 @@ class _Chunk:
     def _read_counts(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         rest = _read_counts(pairs, self._first, self.keys)
         if rest is not None:
-            self.are_counts, self._scalars = False, [self._first] * len(self.keys)
+            self.are_counts = False
+            self._scalars = [self._first] * len(self.keys)
         return rest
 
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
@@ -267,7 +273,7 @@ class _Chunk:
         self._captured.extend(values)
         return chain((pair,), pairs)
 
-    def _read_objects(self, pairs: Iterator[Any]) -> Iterator[Any]:
+    def _read_objects(self, pairs: Iterator[Any]) -> Iterator[object]:
         """Append the key of each pair, and yield its value."""
         keys = self.keys
         start = None
@@ -279,20 +285,24 @@ class _Chunk:
             else:
                 key, value = _checked_pair(pair)
             keys.append(key)
-            yield value if start is None else start(key, value)
+            if start is None:
+                yield value
+            else:
+                yield start(key, value)
 
     @property
     def step(self) -> int:
         """The number of pairs to read before the next size check."""
-        has_small_values = self._captured is None and type(self._first) in _SMALL
-        if has_small_values:
+        if self._captured is None and type(self._first) in _SMALL:
             return _LONG_STEP
         return SIZE_CHECK_PAIRS
 
     @property
     def is_large(self) -> bool:
         """True if the pickles have reached their limit, or if the last pair suggests that more would be too large."""
-        return (self._captured is not None and self._captured.bytes > self._bytes_max) or is_large(self._last)
+        if self._captured is not None and self._captured.bytes > self._bytes_max:
+            return True
+        return is_large(self._last)
 
     def has_room(self, count: int) -> bool:
         """Account for the last `count` pairs as if all were like the last one. Return True if more of them fit."""
@@ -300,14 +310,14 @@ class _Chunk:
         return self._estimate <= max(self._bytes_max, _CHUNK_BYTES_MIN) and not self.is_large
 
     @property
-    def _last(self) -> Any:
+    def _last(self) -> object:
         if self._captured is not None:
             return self.keys[-1], self._captured.snapshots[-1]
         if self.are_counts:
             return self.keys[-1]
-        return (self.keys[-1], self._scalars[-1])
+        return self.keys[-1], self._scalars[-1]
 
-    def values(self) -> Any:
+    def values(self) -> pa.Array:
         """Return the value column. Raises BadValue."""
         if self.are_counts:
             return partial_numbers(np.full(len(self.keys), self._first, np.int64), self._reducer)
@@ -328,7 +338,7 @@ class PairBuffer:
         self._bytes_max = bytes_max
         self._reducer = reducer
         self._keys = KeyBuffer(bytes_max if merges_keys else 0)
-        self._values: list[Any] = []
+        self._values: list[pa.Array] = []
         self._value_bytes = 0
         self._chunk_rows = 1
 
@@ -340,7 +350,7 @@ class PairBuffer:
     def is_full(self) -> bool:
         return self.rows >= ROWS_MAX or self.bytes + 8 * self.rows >= self._bytes_max
 
-    def fill(self, source: Iterator[Any]) -> int:
+    def fill(self, source: Iterator[object]) -> int:
         """Consume the next chunk of pairs and return their count, or 0 if `source` is exhausted.
 
         Raises UnsupportedKey, BadPair and BadValue.
@@ -356,14 +366,15 @@ class PairBuffer:
             self._chunk_rows = max(1, min(CHUNK, fitting, self._chunk_rows * 8))
         return rows
 
-    def _read_chunk(self, source: Iterator[Any]) -> tuple[int, bool]:
+    def _read_chunk(self, source: Iterator[object]) -> tuple[int, bool]:
         """Add a chunk. Return the number of pairs, and whether it ended with a large one."""
         first = list(islice(source, 1))
         if not first:
             return 0, False
         chunk = _Chunk(first[0], self._reducer, self._bytes_max // 4)
         chunk.read(iter(first))
-        wanted = step = 1
+        wanted = 1  # The chunk has fewer pairs if the source is exhausted, or if its pickles have reached their limit.
+        step = 1
         while len(chunk.keys) == wanted < self._chunk_rows and chunk.has_room(step):
             step = min(chunk.step, self._chunk_rows - wanted)
             wanted += step
@@ -372,36 +383,42 @@ class PairBuffer:
         self._add_values(chunk.values())
         return len(chunk.keys), chunk.is_large
 
-    def _add_values(self, column: Any) -> None:
+    def _add_values(self, column: pa.Array) -> None:
         self._values.append(column)
         self._value_bytes += column_bytes(column)
 
-    def take(self) -> tuple[KeyColumns, Any]:
+    def take(self) -> tuple[KeyColumns, pa.Array | None]:
         """Return the keys and the value column, and clear the buffer."""
         values = self._values
         self._values = []
         self._value_bytes = 0
         self.rows = 0
-        return self._keys.take(), concat_values(values) if values else None
+        keys = self._keys.take()
+        if not values:
+            return keys, None
+        return keys, concat_values(values)
 
 
 class KeyOnlyBuffer(PairBuffer):
     """A buffer for Count(), which stores no values. `take` returns None in their place."""
 
-    def _add_values(self, column: Any) -> None:
+    def _add_values(self, column: pa.Array) -> None:
         pass
 
-    def add_counted(self, items: list[Any]) -> None:
+    def add_counted(self, items: list[object]) -> None:
         """Add bare keys and (key, 1) pairs. Raises BadPair, UnsupportedKey."""
         are_strings = countOf(map(type, items), str) == len(items)
-        self._keys.add(items if are_strings else counted_keys(items), are_strings=are_strings)
+        if are_strings:
+            self._keys.add(items, are_strings=True)
+        else:
+            self._keys.add(counted_keys(items))
         self.rows += len(items)
 
 
 class DistinctBuffer(PairBuffer):
     """A buffer for Distinct(), which encodes values like keys. Such values are immutable."""
 
-    def _read_chunk(self, source: Iterator[Any]) -> tuple[int, bool]:
+    def _read_chunk(self, source: Iterator[object]) -> tuple[int, bool]:
         pairs = take_some(source, self._chunk_rows)
         if not pairs:
             return 0, False
@@ -422,22 +439,22 @@ class GroupBuffer:
         self.rows = 0
         self._ones: KeyBuffer | None = KeyBuffer(0)  # Keys that are not counted yet. None after any other pair.
         self._uncounted = 0
-        self._counts: list[Any] = []  # At most one batch of (key, count) rows.
+        self._counts: list[pa.RecordBatch] = []  # At most one batch of (key, count) rows.
         self._bytes = 0
         self._bytes_max = bytes_max
-        self._groups: dict[Any, list[Any]] = defaultdict(list)
-        self._nan_groups: dict[bytes, list[Any]] = {}  # The groups whose key may hold a NaN, by encoded key.
-        self._originals: list[tuple[list[Any], Any]] = []  # Groups that are under a normal form, and their keys.
+        self._groups: dict[object, list[object]] = defaultdict(list)
+        self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
+        self._originals: list[tuple[list[object], object]] = []  # Groups that are under a normal form, and their keys.
         self._pickler = RowPickler()
         self._layouts = {**layouts(), set: Layout(set.copy), frozenset: Layout(frozenset)}  # Copied in one step.
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
-        self._places: list[tuple[list[Any], int]] = []  # The list and index for each of those values.
+        self._places: list[tuple[list[object], int]] = []  # The list and index for each of those values.
 
     @property
     def is_full(self) -> bool:
         return self._bytes >= self._bytes_max
 
-    def fill(self, source: Iterator[Any]) -> int:
+    def fill(self, source: Iterator[object]) -> int:
         """Consume the next chunk of pairs, as `PairBuffer.fill` does."""
         count = 0
         while count < CHUNK and not self.is_full:
@@ -453,12 +470,13 @@ class GroupBuffer:
 
     def _load_pickles(self) -> None:
         if self._pickles:
-            for (values, index), value in zip(self._places, load_rows(b"".join(self._pickles)), strict=True):
+            copies = load_rows(b"".join(self._pickles))
+            for (values, index), value in zip(self._places, copies, strict=True):
                 values[index] = value
             self._pickles = []
             self._places = []
 
-    def _read_step(self, pairs: Iterator[Any]) -> int:
+    def _read_step(self, pairs: Iterator[object]) -> int:
         keys: list[str] = []
         if self._ones is not None:
             rest = _read_counts(pairs, 1, keys)
@@ -481,16 +499,18 @@ class GroupBuffer:
             self._merge_nan_groups(new, targets)
         return len(keys) + len(targets)
 
-    def _merge_nan_groups(self, new: list[Any], targets: list[list[Any]]) -> None:
+    def _merge_nan_groups(self, new: list[object], targets: list[list[object]]) -> None:
         """Merge the groups of new keys into those of equal keys, in input order. A dict tells NaN objects apart.
 
         `targets` is the result of the call to `_read` that has added the keys.
         """
-        merged: dict[int, list[Any]] = {}  # The list to move to, by the id of the list that has the value.
+        merged: dict[int, list[object]] = {}  # The list to move to, by the id of the list that has the value.
         for key, encoded in zip(new, encode_keys(new).to_pylist(), strict=True):
             if encoded in self._nan_groups:
                 first = self._nan_groups[encoded]
-                merged[id(self._groups.pop(key))] = merged[id(first)] = first
+                duplicate = self._groups.pop(key)
+                merged[id(duplicate)] = first
+                merged[id(first)] = first  # Its new values move too, so that all stay in input order.
             elif NAN in encoded:
                 self._nan_groups[encoded] = self._groups[key]
         self._load_pickles()
@@ -502,7 +522,8 @@ class GroupBuffer:
         """Add the uncounted keys to the counts, and reserve memory for the groups that new keys will become."""
         if self._ones is None or not self._uncounted:
             return
-        counts = fold_rows(concat_rows([*self._counts, count_rows(self._ones.take().encoded)]), Count())
+        new_counts = count_rows(self._ones.take().encoded)
+        counts = fold_rows(concat_rows([*self._counts, new_counts]), Count())
         self._bytes += _counts_bytes(counts) - sum(map(_counts_bytes, self._counts))
         self._counts = [counts]
         self._uncounted = 0
@@ -511,10 +532,12 @@ class GroupBuffer:
         self._count_ones()
         for rows in map(sort_rows, self._counts):  # Sorted, because the order of Arrow's groups is unspecified.
             counts = values_list(rows.column("value"))
-            self._groups.update(zip(keys_of(rows).to_list(), map([1].__mul__, counts), strict=True))
+            one: list[object] = [1]
+            lists_of_ones = map(one.__mul__, counts)
+            self._groups.update(zip(keys_of(rows).to_list(), lists_of_ones, strict=True))
         self._counts = []
 
-    def _read(self, pairs: Iterator[Any]) -> list[list[Any]]:
+    def _read(self, pairs: Iterator[Any]) -> list[list[object]]:
         """Add pairs until the buffer is full. Return for each of them the list that received its value."""
         groups = self._groups
         targets = []
@@ -527,7 +550,8 @@ class GroupBuffer:
                     key, value = _checked_pair(pair)
                 values = groups[key]
             except (TypeError, ValueError):  # Not a pair, or a key that cannot be hashed or compared.
-                values = self._group_by_normal_form(_checked_pair(pair)[0])
+                key, _ = _checked_pair(pair)
+                values = self._group_by_normal_form(key)
             targets.append(values)
             if type(value) in _SMALL:
                 values.append(value)
@@ -547,14 +571,14 @@ class GroupBuffer:
         self._bytes += _OBJECT_BYTES * objects
         return targets
 
-    def _group_by_normal_form(self, key: Any) -> list[Any]:
+    def _group_by_normal_form(self, key: object) -> list[object]:
         """Return the list for a key that a dict rejects, such as a numpy int that collides with a Decimal."""
         values = self._groups[normalize_key(key)]
         if not values:
             self._originals.append((values, key))
         return values
 
-    def _append_copy(self, values: list[Any], value: Any) -> int:
+    def _append_copy(self, values: list[object], value: Any) -> int:
         """Append a snapshot of a value, and return its estimated size. Raises BadValue."""
         kind = type(value)
         if kind is str or kind is bytes:
@@ -563,7 +587,10 @@ class GroupBuffer:
         snapshot, restore = self._layouts.get(kind, NO_LAYOUT)
         copy = snapshot(value)
         size = _FLAT_BYTES.get(kind, _TABLE_BYTES)
-        for item in (*copy, *copy.values()) if kind is dict else copy:
+        items = copy
+        if kind is dict:
+            items = (*copy, *copy.values())
+        for item in items:
             if type(item) is str or type(item) is bytes:
                 size += _OBJECT_BYTES + len(item)
             elif type(item) in _SMALL:
@@ -573,10 +600,13 @@ class GroupBuffer:
                 self._places.append((values, len(values)))
                 values.append(None)
                 return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])
-        values.append(restore(copy) if restore else copy)
+        if restore is None:
+            values.append(copy)
+        else:
+            values.append(restore(copy))
         return size
 
-    def take(self) -> tuple[list[Any], list[list[Any]]]:
+    def take(self) -> tuple[list[object], list[list[object]]]:
         """Return the keys and the values of each, and clear the buffer."""
         self._group_ones()
         groups = self._groups
@@ -585,24 +615,25 @@ class GroupBuffer:
         self.rows = 0
         keys = list(groups)
         lists = list(groups.values())
-        if originals := {id(values): key for values, key in self._originals}:
+        if self._originals:
+            originals = {id(values): key for values, key in self._originals}
             keys = list(map(originals.get, map(id, lists), keys))
         self._nan_groups = {}
         self._originals = []
         return keys, lists
 
 
-def _keys_after(table: dict[Any, Any], known: int) -> list[Any]:
+def _keys_after(table: dict[object, Any], known: int) -> list[object]:
     """Return the keys after the first `known`, in insertion order, without iterating over the earlier ones."""
     return list(islice(reversed(table), len(table) - known))[::-1]
 
 
-def _counts_bytes(counts: Any) -> int:
+def _counts_bytes(counts: pa.RecordBatch) -> int:
     """Estimate the memory of the groups that (key, count) rows will become, without their values."""
     return _GROUP_BYTES * len(counts) + rows_bytes(counts)
 
 
-def _measure_keys(keys: list[Any]) -> tuple[int, bool]:
+def _measure_keys(keys: list[object]) -> tuple[int, bool]:
     """Estimate the memory of new keys in a GroupBuffer, and tell whether their types have NaNs.
 
     Raises UnsupportedKey.
@@ -612,7 +643,9 @@ def _measure_keys(keys: list[Any]) -> tuple[int, bool]:
     for items, kinds in levels(keys):
         if not kinds <= KEY_TYPES:  # Other types need validation.
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
-        size += _OBJECT_BYTES * len(items) + (0 if kinds <= _SMALL else sum(map(length_hint, items)))
+        size += _OBJECT_BYTES * len(items)
+        if not kinds <= _SMALL:
+            size += sum(map(length_hint, items))
         may_hold_nan |= not kinds <= _NEVER_NAN
     return size, may_hold_nan
 
@@ -628,25 +661,31 @@ class KeyBuffer:
         self.bytes = 0  # Size of the encoded keys and their originals.
         self._joined: list[bytes] = []
         self._joined_keys = 0
-        self._parts: list[Any] = []  # KeyColumns, or arrays of indices into the cache.
+        self._parts: list[KeyColumns | Integers] = []  # An array holds indices into the cache.
         self._cache_bytes = cache_bytes
         self._cache = _KeyCache()
 
     def add(self, keys: list[Any], *, are_strings: bool = False) -> None:
         """Encode and add keys. Pass `are_strings` if all are known to have the type str. Raises UnsupportedKey."""
-        are_strings = are_strings or (type(keys[0]) is str and countOf(map(type, keys), str) == len(keys))
-        kinds = {str} if are_strings else set(map(type, keys))
+        kinds: set[type]
+        if are_strings or (type(keys[0]) is str and countOf(map(type, keys), str) == len(keys)):
+            kinds = {str}
+        else:
+            kinds = set(map(type, keys))
         if kinds == {str} and (joined := encode_joined(keys)) is not None:
             self._joined.append(joined)
             self._joined_keys += len(keys)
             self.bytes += len(joined)
             return
         self._close_strings()
-        if kinds <= DECODABLE or not self._cache_bytes or not self._add_cached(keys):
-            self._parts.append(key_columns(keys))
-            self.bytes += self._parts[-1].bytes
+        uses_cache = self._cache_bytes > 0 and not kinds <= DECODABLE
+        if uses_cache and self._add_cached(keys):
+            return
+        columns = key_columns(keys)
+        self._parts.append(columns)
+        self.bytes += columns.bytes
 
-    def _add_cached(self, keys: list[Any]) -> bool:
+    def _add_cached(self, keys: list[object]) -> bool:
         cache = self._cache
         try:
             indices = cache.look_up(keys)
@@ -660,7 +699,8 @@ class KeyBuffer:
         return True
 
     def _drop_cache(self, *, is_useful: bool) -> None:
-        self._parts, self._cache = self._resolved_parts(), _KeyCache()
+        self._parts = [*self._resolved_parts()]
+        self._cache = _KeyCache()
         if not is_useful:
             self._cache_bytes = 0
 
@@ -669,7 +709,8 @@ class KeyBuffer:
 
     def _close_strings(self) -> None:
         if self._joined:
-            self._parts.append(KeyColumns(joined_keys(b"".join(self._joined), self._joined_keys)))
+            encoded = joined_keys(b"".join(self._joined), self._joined_keys)
+            self._parts.append(KeyColumns(encoded))
             self._joined = []
             self._joined_keys = 0
 
@@ -689,7 +730,7 @@ class _KeyCache:
 
     def __init__(self) -> None:
         self.bytes = 0  # An estimate that depends only on the keys.
-        self._indices: dict[Any, int] = defaultdict(count().__next__)
+        self._indices: dict[object, int] = defaultdict(count().__next__)
         self._columns: list[KeyColumns] = []
         self._sizes = array("q")
         self._lookups = 0
@@ -699,7 +740,7 @@ class _KeyCache:
         """True if at least half of the lookups were hits. A miss costs more than encoding a key without the cache."""
         return 2 * len(self._sizes) <= self._lookups
 
-    def look_up(self, keys: list[Any]) -> Any:
+    def look_up(self, keys: list[object]) -> Integers:
         """Return the index of each key, adding new ones. Raises TypeError for an unhashable key, or UnsupportedKey."""
         indices = np.fromiter(map(self._indices.__getitem__, keys), np.int32, len(keys))
         self._lookups += len(keys)
@@ -710,11 +751,11 @@ class _KeyCache:
             self.bytes += 2 * columns.bytes + _CACHE_ENTRY_BYTES * len(new)
         return indices
 
-    def bytes_of(self, indices: Any) -> int:
+    def bytes_of(self, indices: Integers) -> int:
         """Return the size of `take(indices)`."""
         return int(np.frombuffer(self._sizes, np.int64)[indices].sum())
 
-    def take(self, indices: Any) -> KeyColumns:
+    def take(self, indices: Integers) -> KeyColumns:
         """Return the keys with these indices."""
         self._columns = [concat_keys(self._columns)]
         return self._columns[0].take(number_column(indices))

@@ -20,6 +20,7 @@ from operator import itemgetter, not_
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
 from jobrunner.encoding.arrow import binary_scalar, number_column
 from jobrunner.errors import TaskError
@@ -30,7 +31,14 @@ from jobrunner.shuffle.kernels.columns import KeyColumns, compose, concat_rows, 
 from jobrunner.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups, sorted_values
 from jobrunner.shuffle.kernels.key_counts import count_rows
-from jobrunner.shuffle.map_side.batch_rows import CountedKeys, bare_rows, column_keys, distinct_values, rows_of
+from jobrunner.shuffle.map_side.batch_rows import (
+    BareRows,
+    CountedKeys,
+    bare_rows,
+    column_keys,
+    distinct_values,
+    rows_of,
+)
 from jobrunner.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
@@ -76,21 +84,21 @@ class NoCombiner:
         """The buffer for the next pairs."""
         return self._buffer
 
-    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[Any]:
+    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
         """Empty the buffer and return its combined rows. `sample` receives the keys. Raises BadValue, TaskError."""
         keys, values = self._buffer.take()
         sample(keys)
         return self.combine(keys, values)
 
-    def opening(self) -> Iterable[Any]:
+    def opening(self) -> Iterable[pa.RecordBatch]:
         """Call the combine function's setup() and yield the rows that it emits."""
         return ()
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         """Return the combined rows of a buffer, in any order. Raises BadValue, TaskError."""
         return [keys.with_values(values)]
 
-    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch | BareRows]:
         """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
         return [bare_rows(keys, values) or rows_of(keys, values, None)]
 
@@ -98,11 +106,11 @@ class NoCombiner:
     def has_delayed_rows(self) -> bool:
         return False
 
-    def take_delayed_rows(self) -> Iterable[Any]:
+    def take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
         """Return rows that combine() has held back."""
         return ()
 
-    def closing(self) -> Iterable[Any]:
+    def closing(self) -> Iterable[pa.RecordBatch]:
         """Call the combine function's close() and yield the rows that it emits."""
         return ()
 
@@ -116,24 +124,25 @@ class FoldCombiner(NoCombiner):
         super().__init__(buffer)
         self.reducer = reducer
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return [fold_rows(keys.with_values(values), self.reducer)]
 
-    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return [rows_of(keys, values, self.reducer)]
 
 
 class DistinctCombiner(FoldCombiner):
     """A combiner that drops repeated values. Its rows have composite keys, and the value 1, or 0 for a header."""
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         zeros = number_column(np.zeros(len(keys), np.int64))
         firsts = keys_of(fold_rows(keys.with_values(zeros), self.reducer))
         headers = make_rows(compose(firsts.encoded, binary_scalar(b"")), zeros[: len(firsts)], firsts.originals)
         distinct = compose(keys.encoded, values).unique()
-        return [concat_rows([headers, make_rows(distinct, number_column(np.ones(len(distinct), np.int64)))])]
+        ones = number_column(np.ones(len(distinct), np.int64))
+        return [concat_rows([headers, make_rows(distinct, ones)])]
 
-    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return self.combine(column_keys(keys), distinct_values(keys, values))
 
 
@@ -142,7 +151,7 @@ class TopCombiner(FoldCombiner):
 
     reducer: TopK
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return [gather_rows(keys.with_values(values), self.reducer)]
 
 
@@ -158,14 +167,18 @@ class CountCombiner(FoldCombiner):
         self._counted: CountedKeys | None = None
         self._keys_repeat = False
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return self._count(keys)
 
-    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
-        self._counted = self._counted or CountedKeys(self._count_bytes)
-        return self._counted.add(keys)
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return self._counter().add(keys)
 
-    def _count(self, columns: KeyColumns) -> Iterable[Any]:
+    def _counter(self) -> CountedKeys:
+        if self._counted is None:
+            self._counted = CountedKeys(self._count_bytes)
+        return self._counted
+
+    def _count(self, columns: KeyColumns) -> Iterable[pa.RecordBatch]:
         keys = columns.encoded
         if columns.originals is not None:  # Rows that were held back come first, because they have the earlier keys.
             return [*self.take_delayed_rows(), with_first_originals(count_rows(keys), columns)]
@@ -173,10 +186,10 @@ class CountCombiner(FoldCombiner):
             rows = count_rows(keys)
             self._keys_repeat = len(keys) >= ROWS_MAX and len(rows) * 4 < len(keys)
             return [rows]
-        self._counted = self._counted or CountedKeys(self._count_bytes)
-        rows_given = list(self._counted.add_encoded(keys))
+        counter = self._counter()
+        rows_given = list(counter.add_encoded(keys))
         if rows_given:  # The counter was full or the keys are not strings, so start over.
-            rows_given += self._counted.take()
+            rows_given += counter.take()
             self._counted = None
             self._keys_repeat = False
         return rows_given
@@ -185,7 +198,7 @@ class CountCombiner(FoldCombiner):
     def has_delayed_rows(self) -> bool:
         return self._counted is not None
 
-    def take_delayed_rows(self) -> Iterable[Any]:
+    def take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
         if self._counted is None:
             return ()
         return self._counted.take()
@@ -194,7 +207,7 @@ class CountCombiner(FoldCombiner):
 class SumCombiner(CountCombiner):
     """A combiner that sums values. In the common case that all values are 1, it counts keys instead."""
 
-    def combine(self, keys: KeyColumns, values: Any) -> Iterable[Any]:
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         if constant(values) == 1:
             return self._count(keys)
         if keys.originals is not None:
@@ -203,7 +216,7 @@ class SumCombiner(CountCombiner):
             earlier = ()
         return [*earlier, fold_rows(keys.with_values(values), self.reducer)]
 
-    def combine_table(self, keys: Any, values: Any) -> Iterable[Any]:
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return [rows_of(keys, values, self.reducer)]
 
 
@@ -214,13 +227,15 @@ class FunctionCombiner(NoCombiner):
     """
 
     def __init__(
-        self, buffer: PairBuffer, function: Any, bytes_max: int, caller: Groups, *, sorts_values: bool
+        self, buffer: PairBuffer, function: object, bytes_max: int, caller: Groups, *, sorts_values: bool
     ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
-        self._groups, self._caller = GroupBuffer(bytes_max * 3 // 2), caller  # Combined rows need less memory.
+        self._groups = GroupBuffer(bytes_max * 3 // 2)  # Combined rows need less memory.
+        self._caller = caller
         self._function = prepare_function(function)
         self._sorts_values = sorts_values
-        self._rows_in = self._rows_out = 0
+        self._rows_in = 0
+        self._rows_out = 0
 
     @property
     def buffer(self) -> PairBuffer | GroupBuffer:
@@ -229,10 +244,10 @@ class FunctionCombiner(NoCombiner):
             return self._groups
         return self._buffer
 
-    def opening(self) -> Iterable[Any]:
+    def opening(self) -> Iterable[pa.RecordBatch]:
         return self._rows_from(self._function.opening)
 
-    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[Any]:
+    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
         if not self._groups.rows:
             return super().flush(sample)
         self._rows_in += self._groups.rows
@@ -242,21 +257,23 @@ class FunctionCombiner(NoCombiner):
             sample(keys_of(rows))
         return combined
 
-    def _combine_groups(self) -> Iterator[Any]:
+    def _combine_groups(self) -> Iterator[object]:
         keys, lists = self._groups.take()
-        singles: Iterable[Any] = ()
+        singles: Iterable[tuple[object, object]] = ()
         is_single = [len(values) == 1 for values in lists]
         if is_single.count(True) > _SINGLES_MAX:
-            singles = zip(compress(keys, is_single), map(itemgetter(0), compress(lists, is_single)), strict=True)
-            keys, lists = (list(compress(some, map(not_, is_single))) for some in (keys, lists))
+            single_values = map(itemgetter(0), compress(lists, is_single))
+            singles = zip(compress(keys, is_single), single_values, strict=True)
+            keys = list(compress(keys, map(not_, is_single)))
+            lists = list(compress(lists, map(not_, is_single)))
         if self._sorts_values:
             lists = list(map(sorted_values, keys, lists))
         return chain(singles, self._caller.apply_to_lists(self._function, keys, lists))
 
-    def closing(self) -> Iterable[Any]:
+    def closing(self) -> Iterable[pa.RecordBatch]:
         return self._rows_from(self._function.closing)
 
-    def _rows_from(self, emit: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    def _rows_from(self, emit: Callable[[], Iterable[object]]) -> Iterator[pa.RecordBatch]:
         """Call `emit` and yield the pairs that it returns as batches of rows."""
         assert not self._buffer.rows
         with self._naming_function():

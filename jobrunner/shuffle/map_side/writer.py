@@ -10,13 +10,13 @@ pairs and how they are divided among calls to `add`, never on timing or free mem
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
+import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import binary_scalar, number_column
+from jobrunner.encoding.arrow import Integers, binary_scalar, number_column
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import Distinct
 from jobrunner.functions.total_order import cut_order
@@ -44,6 +44,7 @@ from jobrunner.shuffle.kernels.partition import (
     HeavyHitters,
     OutputDigest,
     PartitionFunction,
+    ReducerNumbers,
     hash_column,
     partition_of,
     row_hashes,
@@ -71,9 +72,8 @@ class BlockSummary(msgspec.Struct, frozen=True):
     weights: Weights
 
 
-NO_ROWS = BlockSummary(
-    digest=0, rows=0, bytes=0, spills=0, weights=Weights()
-)  # Represents empty map output, which has no file.
+# Represents empty map output, which has no file.
+NO_ROWS = BlockSummary(digest=0, rows=0, bytes=0, spills=0, weights=Weights())
 
 
 class MapOutputWriter:
@@ -92,7 +92,7 @@ class MapOutputWriter:
         reducers: int,
         plan: ShufflePlan,
         combine: Combine | None = None,
-        partition_fn: Callable[..., Any] | None = None,
+        partition_fn: Callable[..., object] | None = None,
         *,
         is_reduced: bool = True,
         cuts: Sequence[bytes] | None = None,
@@ -108,7 +108,8 @@ class MapOutputWriter:
         combine function, and can report its progress. With `has_headers`, rows with the key None go to every reducer.
         """
         assert cuts is None or len(cuts) == reducers - 1
-        self._scratch_dir, self._path = scratch_dir, path  # Most small tasks never need them as Path objects.
+        self._scratch_dir = scratch_dir  # Most small tasks never need these two as Path objects.
+        self._path = path
         self._attempt = attempt
         self._token = token
         self._reducers = reducers
@@ -117,7 +118,8 @@ class MapOutputWriter:
         self._cuts = cuts
         self._has_headers = has_headers
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
-        self._half = self._held_max = plan.buffer_bytes // 2  # The other half is for held rows.
+        self._half = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for held rows.
+        self._held_max = self._half
         self._is_composite = isinstance(combine, Distinct)
         self._sorts_values = plan.sort_values and is_reduced
         self._combiner = combiner_for(
@@ -125,14 +127,14 @@ class MapOutputWriter:
         )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
-        self._held: list[Any] = []  # Combined but unsorted rows or BareRows.
+        self._held: list[pa.RecordBatch | BareRows] = []  # Combined but unsorted.
         self._held_bytes = 0
-        self._headers: list[Any] = []  # Rows that start every partition.
-        self._spills: list[list[Run]] = []  # For each spill, one run per reducer.
+        self._headers: list[pa.RecordBatch] = []  # Rows that start every partition.
+        self._spills: list[list[FileRun]] = []  # For each spill, one run per reducer.
         self._heavy_hitters = HeavyHitters()
         self._hold_all(self._combiner.opening())
 
-    def add(self, pairs: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
+    def add(self, pairs: Iterable[object], progress: Callable[[], None] = _ignore_progress) -> int:
         """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk."""
         source = iter(pairs)
         total = 0
@@ -143,7 +145,7 @@ class MapOutputWriter:
             progress()
         return total
 
-    def add_counted(self, items: Iterable[Any], progress: Callable[[], None] = _ignore_progress) -> int:
+    def add_counted(self, items: Iterable[object], progress: Callable[[], None] = _ignore_progress) -> int:
         """Add bare keys and (key, 1) pairs for Count(). Otherwise the same as `add`."""
         buffer = self._buffer
         assert isinstance(buffer, KeyOnlyBuffer), "bare keys are for Count()"
@@ -156,7 +158,7 @@ class MapOutputWriter:
             progress()
         return total
 
-    def add_table(self, table: Any) -> int:
+    def add_table(self, table: pa.RecordBatch | pa.Table) -> int:
         """Add a pa.RecordBatch or pa.Table with the columns `key` and `value`, and return its row count.
 
         Count() needs no `value` column. The output is the same as from `add` with these rows as pairs, but rows are
@@ -173,7 +175,7 @@ class MapOutputWriter:
             self._hold_all(self._combiner.combine_table(keys, values))
         return len(table)
 
-    def add_rows(self, rows: Any) -> int:
+    def add_rows(self, rows: pa.RecordBatch) -> int:
         """Add a batch of shuffle rows that another task has already combined, and return its row count."""
         if not self._is_composite:
             self._heavy_hitters.add(keys_of(rows))
@@ -188,7 +190,7 @@ class MapOutputWriter:
             combined = list(self._combiner.flush(self._heavy_hitters.add))
         self._hold_all(combined)
 
-    def _hold_all(self, batches: Iterable[Any]) -> None:
+    def _hold_all(self, batches: Iterable[pa.RecordBatch | BareRows]) -> None:
         """Hold combined rows, folding or spilling all held rows when they exceed their memory budget."""
         for rows in batches:
             self._hold(rows)
@@ -203,8 +205,9 @@ class MapOutputWriter:
             if self._held_bytes >= self._half // 2:  # Folding did not help enough.
                 self._spill()
 
-    def _hold(self, rows: Any) -> None:
+    def _hold(self, rows: pa.RecordBatch | BareRows) -> None:
         if self._has_headers:
+            assert not isinstance(rows, BareRows)
             is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
             if is_header.true_count:
                 self._headers.append(rows.filter(is_header))
@@ -223,7 +226,7 @@ class MapOutputWriter:
         self._held.append(rows)
         self._held_bytes += size
 
-    def _check_largest(self, rows: Any) -> None:
+    def _check_largest(self, rows: pa.RecordBatch) -> None:
         """Raise BadPair if any row is larger than shuffle.record_bytes_max."""
         row, size = largest_row(rows)
         if size > self._plan.record_bytes_max:
@@ -261,17 +264,16 @@ class MapOutputWriter:
             for run in self._partitions(held):
                 write_partition(file, run.chunks(), self._plan)
             file.finish()
-        self._spills.append(
-            [FileRun(path, *where) for where in zip(file.offsets, file.lengths, file.peaks, strict=True)],
-        )
+        places = zip(file.offsets, file.lengths, file.peaks, strict=True)
+        self._spills.append([FileRun(path, offset, length, peak) for offset, length, peak in places])
 
-    def _partitions(self, rows: Any) -> Iterator[RowsRun]:
+    def _partitions(self, rows: pa.RecordBatch) -> Iterator[RowsRun]:
         """Yield each reducer's rows, stably sorted by key."""
         if self._is_composite:
             keys = key_prefixes(rows.column("key"))
         else:
             keys = rows.column("key")
-        is_hashed = self._cuts is None and self._reducers > 1 and len(rows)
+        is_hashed = self._cuts is None and self._reducers > 1 and len(rows) > 0
         if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
             return phased("sort", self._partition_groups(rows, keys))
         with phase("sort"):
@@ -280,11 +282,12 @@ class MapOutputWriter:
             if self._cuts is not None:
                 ends[:-1] = cut_order(rows.column("key"), order, self._cuts, composite=self._is_composite)
             elif is_hashed:
-                by_reducer, ends = self._by_reducer(partition_of(hash_column(keys), self._reducers)[order])
+                numbers = partition_of(hash_column(keys), self._reducers)[order]
+                by_reducer, ends = self._by_reducer(numbers)
                 order = order[by_reducer]
         return (RowsRun(rows, order[start:end], self._plan) for start, end in pairwise([0, *ends]))
 
-    def _partition_groups(self, rows: Any, keys: Any) -> Iterator[RowsRun]:
+    def _partition_groups(self, rows: pa.RecordBatch, keys: pa.Array) -> Iterator[RowsRun]:
         """Yield the runs of `_partitions`, choosing the reducer once for each distinct key."""
         if self._is_composite:
             order = sort_order(rows.column("key"))
@@ -297,7 +300,8 @@ class MapOutputWriter:
         by_reducer, ends = self._by_reducer(self._partition_keys(distinct))
         for groups in np.split(by_reducer, ends[:-1]):
             counts = sizes[groups]
-            positions = np.repeat(starts[groups] - (np.cumsum(counts) - counts), counts)
+            new_starts = np.cumsum(counts) - counts  # Within this reducer's rows.
+            positions = np.repeat(starts[groups] - new_starts, counts)
             positions += np.arange(len(positions))
             if self._is_composite:
                 key_order = None
@@ -305,17 +309,19 @@ class MapOutputWriter:
                 key_order = np.repeat(firsts[groups], counts)
             yield RowsRun(rows, order[positions], self._plan, key_order)
 
-    def _by_reducer(self, numbers: Any) -> tuple[Any, list[int]]:
+    def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, list[int]]:
         """Return the indices that stably sort reducer numbers, and the end of each reducer's range."""
-        # Enables radix sort.
         if self._reducers <= 65_536:
-            numbers = numbers.astype(np.uint16)
-        return np.argsort(numbers, kind="stable"), np.cumsum(np.bincount(numbers, minlength=self._reducers)).tolist()
+            numbers = numbers.astype(np.uint16)  # numpy uses radix sort for 16-bit integers.
+        order = np.argsort(numbers, kind="stable")
+        ends = np.cumsum(np.bincount(numbers, minlength=self._reducers))
+        return order, ends.tolist()
 
-    def _partition_keys(self, keys: KeyColumns) -> Any:
+    def _partition_keys(self, keys: KeyColumns) -> ReducerNumbers:
         if self._partition_fn is None:
             return partition_of(hash_column(keys.encoded), self._reducers)
-        self._partitioner = self._partitioner or PartitionFunction(self._partition_fn, self._reducers)
+        if self._partitioner is None:
+            self._partitioner = PartitionFunction(self._partition_fn, self._reducers)
         return self._partitioner.numbers(keys)
 
     def end(self) -> None:
@@ -330,7 +336,7 @@ class MapOutputWriter:
         self,
         counters: Callable[[], dict[str, int]] = dict,
         input_digest: int = 0,
-        side_partitions: Sequence[Iterable[Any]] = (),
+        side_partitions: Sequence[Iterable[pa.RecordBatch]] = (),
     ) -> BlockSummary:
         """Merge all rows into the block file and rename it into place. The file is not synced.
 
@@ -349,7 +355,10 @@ class MapOutputWriter:
             return self._write(counters, input_digest, side_partitions)
 
     def _write(
-        self, counters: Callable[[], dict[str, int]], input_digest: int, side_partitions: Sequence[Iterable[Any]]
+        self,
+        counters: Callable[[], dict[str, int]],
+        input_digest: int,
+        side_partitions: Sequence[Iterable[pa.RecordBatch]],
     ) -> BlockSummary:
         if self._held:
             held = join_rows(self._held)
@@ -358,43 +367,44 @@ class MapOutputWriter:
         self._held = []
         held_runs: Iterable[RowsRun] = self._partitions(held)
         digest = None
-        if not (self._spills or self._headers) and 0 < rows_bytes(held) <= self._plan.batch_bytes:
+        is_all_held = not (self._spills or self._headers)
+        if is_all_held and 0 < rows_bytes(held) <= self._plan.batch_bytes:
             held_runs = list(held_runs)
             digest = _digest_at_once(held, held_runs)
         summary = write_partitions(
             Path(self._path),
             self._final_partitions(held_runs),
             self._plan,
-            self._attempt,
-            self._token,
-            input_digest,
-            counters,
+            attempt=self._attempt,
+            token=self._token,
+            input_digest=input_digest,
+            counters=counters,
             side_partitions=side_partitions,
             digest=digest,
         )
         if self._partitioner is not None:
             self._partitioner.close()
         for runs in self._spills:
-            Path(getattr(runs[0], "path")).unlink(missing_ok=True)  # noqa: B009
+            runs[0].path.unlink(missing_ok=True)  # The runs of a spill share one file.
         rows = summary.rows - self._reducers * sum(map(len, self._headers))
         weights = Weights(summary.weights.partitions, self._heavy_hitters.heaviest())
         return BlockSummary(
             digest=summary.digest, rows=rows, bytes=summary.bytes, spills=len(self._spills), weights=weights
         )
 
-    def _final_partitions(self, held_runs: Iterable[RowsRun]) -> Iterator[Iterable[Any]]:
+    def _final_partitions(self, held_runs: Iterable[RowsRun]) -> Iterator[Iterable[pa.RecordBatch]]:
         """Yield the sorted batches of each reducer."""
         for reducer, last in enumerate(held_runs):
             batches = last.chunks()
             if self._spills:
-                runs = [*(spill[reducer] for spill in self._spills), last]
+                runs: list[Run] = [*(spill[reducer] for spill in self._spills), last]
                 batches = phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
             yield chain(self._headers, batches)
 
 
 def write_block(
     path: Path,
-    batches: Iterator[Any],
+    batches: Iterator[pa.RecordBatch],
     plan: ShufflePlan,
     attempt: AttemptId,
     token: Token,
@@ -413,14 +423,14 @@ def write_block(
 
 def write_partitions(
     path: Path,
-    partitions: Iterable[Iterable[Any]],
+    partitions: Iterable[Iterable[pa.RecordBatch]],
     plan: ShufflePlan,
     attempt: AttemptId,
     token: Token,
     input_digest: int,
     counters: Callable[[], dict[str, int]],
     *,
-    side_partitions: Iterable[Iterable[Any]] = (),
+    side_partitions: Iterable[Iterable[pa.RecordBatch]] = (),
     digest: int | None = None,
 ) -> BlockSummary:
     """Write a block file, given the sorted batches of each partition. `counters` is called after the last batch.
@@ -445,14 +455,14 @@ def write_partitions(
     return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=0, weights=weights)
 
 
-def _digested(batches: Iterable[Any], partition: int, digest: OutputDigest) -> Iterator[Any]:
+def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
     """Yield the batches of a partition, and add each to the digest."""
     for batch in batches:
         digest.add(partition, row_hashes(batch.column("key"), batch.column("value")))
         yield batch
 
 
-def _digest_at_once(rows: Any, runs: Sequence[RowsRun]) -> int:
+def _digest_at_once(rows: pa.RecordBatch, runs: Sequence[RowsRun]) -> int:
     """Return the digest of a small output, given each partition's run of `rows`. One pass is faster than one each."""
     hashes = row_hashes(rows.column("key"), rows.column("value"))
     digest = OutputDigest()

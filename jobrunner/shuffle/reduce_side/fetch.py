@@ -131,7 +131,8 @@ def fetch_runs(
     Raises LostOutput, Denied, or OSError from the local disk.
     """
     count = len(outputs.owner)
-    numbers = range(count) if numbers is None else numbers
+    if numbers is None:
+        numbers = range(count)
     fetch = Fetch(
         outputs=outputs,
         reducer=reducer,
@@ -161,8 +162,8 @@ def fetch_runs(
         fetch_remote(fetch, remote)
     _raise_lost(fetch)
     runs = [run for run in fetch.runs if run is not None]
-    assert len(runs) == sum(outputs.bytes[number] > 0 for number in numbers)
-    digest = sum(outputs.digest[number] for number in numbers) & ((1 << 64) - 1)
+    assert len(runs) == sum(1 for number in numbers if outputs.bytes[number])
+    digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
     return FetchedRuns(runs, digest, sum(map(_size_of, runs)))
 
 
@@ -188,7 +189,8 @@ def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
         index = read_index(path)
         if index.digest != fetch.outputs.digest[number]:
             raise CorruptData(f"{path}: digest does not match the recorded one", path=str(path))
-        length, peak = index.lengths[fetch.reducer], batch_peak(index, fetch.reducer)
+        length = index.lengths[fetch.reducer]
+        peak = batch_peak(index, fetch.reducer)
         if length == 0 or (length <= _COPIED_BYTES_MAX and fetch.budget.take(length)):
             fetch.runs[number] = BytesRun(read_partition_bytes(path, fetch.reducer, index), str(path), peak)
         else:
@@ -214,12 +216,16 @@ def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
 
     `numbers` lists the maps of each owner.
     """
+
+    def fetch_from(owner: int) -> None:
+        _Source(fetch, owner).fetch(numbers[owner])
+
     if len(numbers) == 1:
-        for owner, of_owner in numbers.items():
-            _Source(fetch, owner).fetch(of_owner)
+        (owner,) = numbers
+        fetch_from(owner)
     else:
         with ThreadPoolExecutor(min(_STREAMS_MAX, len(numbers)), "fetch") as pool:
-            list(pool.map(lambda item: _Source(fetch, item[0]).fetch(item[1]), numbers.items()))
+            list(pool.map(fetch_from, numbers))  # Reading the results raises the threads' errors.
 
 
 class _Source:
@@ -256,31 +262,29 @@ class _Source:
                 tries = 0
             todo = left
 
-    def _request(self, numbers: list[int]) -> None:
-        """Send one request and process the response. Raises OSError, HTTPException."""
+    def _new_connection(self) -> "http.client.HTTPConnection":
         import http.client
 
-        fetch = self._fetch
         host, _, port = self._address.rpartition(":")
-        timeout_s = fetch.limits.fetch_timeout_ms / 1000
-        connection = (
-            http.client.HTTPConnection(host.strip("[]"), int(port), timeout=timeout_s, blocksize=CHUNK_BYTES)
-            if fetch.certificates is None
-            else http.client.HTTPSConnection(
-                host.strip("[]"), int(port), timeout=timeout_s, blocksize=CHUNK_BYTES,
-                context=client_context(fetch.certificates),
-            )
-        )  # fmt: skip
+        host = host.strip("[]")
+        timeout_s = _CONNECT_SHARE * (self._fetch.limits.fetch_timeout_ms / 1000)
+        if self._fetch.certificates is None:
+            return http.client.HTTPConnection(host, int(port), timeout=timeout_s, blocksize=CHUNK_BYTES)
+        context = client_context(self._fetch.certificates)
+        return http.client.HTTPSConnection(host, int(port), timeout=timeout_s, blocksize=CHUNK_BYTES, context=context)
+
+    def _request(self, numbers: list[int]) -> None:
+        """Send one request and process the response. Raises OSError, HTTPException."""
+        fetch = self._fetch
+        connection = self._new_connection()
         try:
-            connection.timeout = _CONNECT_SHARE * timeout_s
             connection.connect()
-            connection.sock.settimeout(timeout_s)
+            connection.sock.settimeout(fetch.limits.fetch_timeout_ms / 1000)
             maps = [(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers]
-            body = msgspec.msgpack.encode(
-                BlocksRequest(
-                    job=fetch.job, stage=fetch.stage, reducer=fetch.reducer, maps=maps, rows_version=ROWS_VERSION
-                )
+            query = BlocksRequest(
+                job=fetch.job, stage=fetch.stage, reducer=fetch.reducer, maps=maps, rows_version=ROWS_VERSION
             )
+            body = msgspec.msgpack.encode(query)
             connection.request("POST", PATH, body, {"Authorization": f"Bearer {fetch.cluster_token}"})
             response = connection.getresponse()
             if response.status in (401, 403):

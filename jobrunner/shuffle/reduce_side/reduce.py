@@ -23,7 +23,7 @@ _EACH_GROUP = UserFunction("groups", lambda key, values: ((key, values),), alway
 
 
 def reduce_partition(
-    runs: Sequence[Run], reducer: Any, limits: ShufflePlan, scratch: Path, groups: Groups | None = None
+    runs: Sequence[Run], reducer: object, limits: ShufflePlan, scratch: Path, groups: Groups | None = None
 ) -> Iterator[Any]:
     """Yield the output pairs of one reducer.
 
@@ -50,17 +50,17 @@ def reduce_partition(
 
 def reduce_rows(
     runs: Sequence[Run], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
-) -> Iterator[Any]:
+) -> Iterator[pa.RecordBatch]:
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if isinstance(reducer, BuiltinReducer):
         return _folded_runs(runs, reducer, limits, scratch)
     return with_first_keys(merge_all(runs, limits, scratch))
 
 
-def reduce_tables(runs: Sequence[Run], reducer: Any, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
+def reduce_tables(runs: Sequence[Run], reducer: object, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
     """Yield the tables of a `whole_task` reduce function."""
 
-    def batches() -> Iterator[Any]:
+    def batches() -> Iterator[pa.RecordBatch]:
         for rows in merge_all(runs, limits, scratch):
             columns = plain_columns(rows)
             assert columns is not None, "a whole_task function needs plain keys and values"
@@ -70,19 +70,21 @@ def reduce_tables(runs: Sequence[Run], reducer: Any, limits: ShufflePlan, scratc
     return function.around(function.call(batches()))
 
 
-def gives_rows(reducer: Any) -> bool:
+def gives_rows(reducer: object) -> bool:
     """Return True if the reducer's rows are its final output, with no need to convert them to Python values."""
     if isinstance(reducer, BuiltinReducer):
         return type(reducer).finish is BuiltinReducer.finish and not isinstance(reducer, Distinct)
     return isinstance(reducer, Each)
 
 
-def pairs_of(rows: Any) -> Iterator[tuple[Any, Any]]:
+def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
     """Return rows as pairs of Python values."""
     return zip(keys_of(rows).to_list(), values_list(rows.column("value")), strict=True)
 
 
-def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
+def _folded_runs(
+    runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path
+) -> Iterator[pa.RecordBatch]:
     """Yield sorted, folded rows with distinct keys.
 
     If all rows fit in memory, they are folded first, which leaves fewer to sort. Either way, rows with equal keys are
@@ -99,7 +101,7 @@ def _folded_runs(runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePl
     yield from sorted_chunks(folded, sort_order(folded.column("key")))
 
 
-def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:
+def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> pa.RecordBatch | None:
     """Return the rows of all runs in order. Return None if there are none, or if they exceed half of the buffer."""
     held = []
     size = 0
@@ -108,13 +110,17 @@ def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> Any:
         size += rows_bytes(batch)
         if size > limits.buffer_bytes // 2:  # Concatenating the batches doubles memory use.
             return None
-    return concat_rows(held) if held else None
+    if not held:
+        return None
+    return concat_rows(held)
 
 
-def _finish(batches: Iterator[Any], reducer: BuiltinReducer) -> Iterator[Iterator[Any]]:
+def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[Iterator[tuple[object, object]]]:
     """Convert folded batches with distinct keys to iterators of output pairs."""
     if isinstance(reducer, Distinct):
         batches = fold_batches(map(count_distinct, batches), Count())
         reducer = Count()
     for rows in batches:
-        yield zip(keys_of(rows).to_list(), map(reducer.finish, values_list(rows.column("value"))), strict=True)
+        keys = keys_of(rows).to_list()
+        results = map(reducer.finish, values_list(rows.column("value")))
+        yield zip(keys, results, strict=True)
