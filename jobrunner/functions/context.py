@@ -71,7 +71,7 @@ class AsyncCall(msgspec.Struct):
 
     split: SplitInfo | SharedSplit | None
     # Rows for named outputs, which are written in the order of the input. None once the call has returned.
-    named_rows: deque[tuple[str, Any]] | None
+    named_rows: deque[tuple[str, object]] | None
 
 
 current_call: ContextVar[AsyncCall | None] = ContextVar("current_call", default=None)
@@ -106,7 +106,7 @@ class NamedOutput(msgspec.Struct, frozen=True):
 
     name: str
 
-    def write(self, row: Any) -> None:
+    def write(self, row: object) -> None:
         """Write a row (a dict, a dataclass or a pydantic model), or all rows of a pyarrow table or record batch.
 
         The row is copied. It becomes part of the output only if the other results of this attempt do. Fails the job if
@@ -119,7 +119,7 @@ class NamedOutput(msgspec.Struct, frozen=True):
             task().write_named(self.name, row)
 
 
-def _refuse_named_row(name: str, row: Any) -> None:
+def _refuse_named_row(name: str, row: object) -> None:
     raise Fatal(f"named_output({name!r}): written too early, allowed: in a map or reduce function, setup() and close()")
 
 
@@ -138,7 +138,7 @@ class Task:
     # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
-    write_named: Callable[[str, Any], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
+    write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     _progress_at: float = field(default=0.0, init=False)
 
@@ -196,9 +196,11 @@ class Task:
             return _files[name]
         for shipped, path in _files.items():  # `name` may be a directory, or a file in a directory or archive.
             if shipped.startswith(f"{name}/"):
-                return path[: -len(shipped) + len(name)]
-            if name.startswith(f"{shipped}/") and os.path.exists(path + name[len(shipped) :]):
-                return path + name[len(shipped) :]
+                return path[: len(name) - len(shipped)]
+            if name.startswith(f"{shipped}/"):
+                inner_path = path + name.removeprefix(shipped)
+                if os.path.exists(inner_path):
+                    return inner_path
         known = ", ".join(sorted(_files)[:20]) or "none"
         raise SpecError(
             f"file {name!r} was not shipped with the job (available: {known}); add it with --file or Job(files=[...])"

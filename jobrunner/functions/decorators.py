@@ -40,7 +40,7 @@ def batch(function: Function) -> Function:
     return function
 
 
-def is_batch(function: Any) -> bool:
+def is_batch(function: object) -> bool:
     return getattr(function, _MARK, False) is True
 
 
@@ -50,7 +50,7 @@ def whole_split(function: Function) -> Function:
     return function
 
 
-def takes_split(function: Any) -> bool:
+def takes_split(function: object) -> bool:
     return getattr(function, _SPLIT_MARK, False) is True
 
 
@@ -64,21 +64,21 @@ def streams(stream: Stream) -> Callable[[Function], Function]:
     return mark
 
 
-def stream_of(function: Any) -> Stream:
+def stream_of(function: object) -> Stream:
     return getattr(function, _STREAM_MARK, "records")
 
 
-def is_fused(function: Any) -> bool:
+def is_fused(function: object) -> bool:
     """Return whether a stage's function is a chain of a dataset's operators."""
     return hasattr(function, "__jobrunner_functions__")
 
 
-def user_functions(function: Any) -> tuple[Any, ...]:
+def user_functions(function: object) -> tuple[Any, ...]:
     """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
     return getattr(function, "__jobrunner_functions__", (function,))
 
 
-def takes_headers(reduce: Any) -> bool:
+def takes_headers(reduce: object) -> bool:
     """Return whether the values of the key None go to every task of this reduce function, where they arrive first."""
     return getattr(reduce, "__jobrunner_headers__", False) is True
 
@@ -89,7 +89,7 @@ def blocks(function: Function) -> Function:
     return batch(function)
 
 
-def takes_blocks(function: Any) -> bool:
+def takes_blocks(function: object) -> bool:
     return getattr(function, _BLOCKS_MARK, False) is True
 
 
@@ -104,19 +104,21 @@ def whole_task(function: Function) -> Function:
     return batch(function)
 
 
-def takes_task(function: Any) -> bool:
+def takes_task(function: object) -> bool:
     return getattr(function, _TASK_MARK, False) is True
 
 
-def is_async(function: Any) -> bool:
+def is_async(function: object) -> bool:
     """Return whether a function, or the `__call__` method of a class or an object, is defined with `async def`."""
     while isinstance(function, partial):
         function = function.func
     if callable(function) and not inspect.isroutine(function):
-        function = (function if isinstance(function, type) else type(function)).__call__
+        if not isinstance(function, type):
+            function = type(function)
+        function = function.__call__
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def has_slot_setup(function: Any) -> bool:
+def has_slot_setup(function: object) -> bool:
     """Return whether this is a class or an object with a `setup_slot` method."""
     return callable(getattr(function, "setup_slot", None))

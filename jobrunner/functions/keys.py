@@ -37,7 +37,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import NoPythonValue, binary_column, binary_scalar, from_numpy, number_column
+from jobrunner.encoding.arrow import (
+    Bytes,
+    Integers,
+    NoPythonValue,
+    binary_column,
+    binary_scalar,
+    from_numpy,
+    number_column,
+)
 from jobrunner.errors import TaskError
 
 DECODABLE = frozenset({NoneType, int, str, bytes})
@@ -70,8 +78,9 @@ class UnsupportedKey(TaskError):
 
 def _unsupported(key: object, why: str = "") -> UnsupportedKey:
     kind = f"{type(key).__module__}.{type(key).__qualname__}".removeprefix("builtins.")
-    text = repr(key)
-    shown = text if len(text) <= 200 else text[:200] + "..."
+    shown = repr(key)
+    if len(shown) > 200:
+        shown = shown[:200] + "..."
     allowed = "None, bool, int, float, Decimal, Fraction, str, bytes, date, datetime and tuples of these"
     return UnsupportedKey(f"key {shown} of type {kind}{why} (keys are {allowed})", value=shown, kind=kind)
 
@@ -81,14 +90,14 @@ def encode_key(key: object, nested: bool = False) -> bytes:
     return _ENCODERS.get(type(key), _encode_other)(key, nested)
 
 
-def _encode_other(key: Any, nested: bool) -> bytes:
+def _encode_other(key: object, nested: bool) -> bytes:
     base = _base_type(type(key))
     if base:
         return _ENCODERS[base](key, nested)
     return encode_key(_convert_foreign(key), nested)
 
 
-def _base_type(kind: Any) -> Any:
+def _base_type(kind: type) -> type[Any] | None:
     """Return the key type whose equality `kind` has inherited, or None."""
     for base in kind.__mro__:
         if base in _ENCODERS:
@@ -98,7 +107,7 @@ def _base_type(kind: Any) -> Any:
     return None
 
 
-def _convert_foreign(key: Any) -> Any:
+def _convert_foreign(key: object) -> object:
     """Convert a numpy scalar or a pandas.Timestamp to the equal built-in value. Raises UnsupportedKey."""
     if isinstance(key, np.void):
         raise _unsupported(key, ", which is a mutable view of its array; convert it with .item()")
@@ -115,7 +124,9 @@ def _convert_foreign(key: Any) -> Any:
         if key.nanosecond == 0:
             return key.to_pydatetime()  # type: ignore[attr-defined]
         raise _unsupported(key)
-    raise _unsupported(key, ", which defines its own equality" if isinstance(key, tuple(_ENCODERS)) else "")
+    if isinstance(key, tuple(_ENCODERS)):
+        raise _unsupported(key, ", which defines its own equality")
+    raise _unsupported(key)
 
 
 def _encode_int(key: int, nested: bool = False) -> bytes:
@@ -159,8 +170,12 @@ def _encode_fraction(numerator: int, denominator: int) -> bytes:
         return _MORE + _BIG.pack(bits)
     terms = []
     while rest:
-        term, denominator, rest = denominator // rest, rest, denominator % rest
-        terms.append(bytes([term]) if term < _LONG_TERM[0] else _LONG_TERM + _encode_int(term)[1:])
+        term = denominator // rest
+        denominator, rest = rest, denominator % rest
+        if term < _LONG_TERM[0]:
+            terms.append(bytes([term]))
+        else:
+            terms.append(_LONG_TERM + _encode_int(term)[1:])
     terms.append(b"\xff")
     terms[::2] = [term.translate(_FLIP) for term in terms[::2]]
     return b"".join([_MORE, _BIG.pack(bits), _MORE, *terms])
@@ -208,7 +223,8 @@ def _encode_datetime(key: datetime, nested: bool) -> bytes:
         return _AWARE + _BIG.pack((clock - offset) // _MICROSECOND + _TOP)
     first = key.replace(fold=0)
     zone = getattr(key.tzinfo, "key", None) or first.tzname() or ""
-    before, after = (key.replace(fold=fold).utcoffset() or timedelta() for fold in (0, 1))
+    before = first.utcoffset() or timedelta()
+    after = key.replace(fold=1).utcoffset() or timedelta()
     # Python orders the times of one zone by their clock, so a skipped time follows the last time that exists.
     gap = range((after - before) // _MICROSECOND)
     skipped = bisect_left(gap, True, key=lambda back: not _depends_on_fold(first - back * _MICROSECOND))
@@ -280,21 +296,26 @@ def _in_utc(key: datetime) -> datetime:
     try:
         return _UTC_EPOCH + since_epoch
     except OverflowError:
-        offset = (timedelta(days=1) - _MICROSECOND) * (1 if key.year == 1 else -1)
+        offset = timedelta(days=1) - _MICROSECOND
+        if key.year != 1:
+            offset = -offset
         return _EPOCH.replace(tzinfo=timezone(offset)) + (since_epoch + offset)
 
 
-def has_native_order(keys: Sequence[Any]) -> bool:
+def has_native_order(keys: Sequence[object]) -> bool:
     """Return True if Python's `<` either sorts these keys as their encodings sort, or raises TypeError.
 
     This does not hold for NaNs, for types that are not keys, such as sets, or at clock changes if zones are mixed.
     """
     zones = Zones()
-    times = list[datetime]()
+    times: list[datetime] = []
     for items, kinds in levels(keys):
-        bases = set(map(_base_type, kinds))
-        if None in bases or any(kind.__lt__ is not _base_type(kind).__lt__ for kind in kinds):
-            return False
+        bases = set()
+        for kind in kinds:
+            base = _base_type(kind)
+            if base is None or kind.__lt__ is not base.__lt__:
+                return False
+            bases.add(base)
         try:
             if (float in bases or Decimal in bases) and any(map(ne, items, items)):
                 return False
@@ -305,7 +326,7 @@ def has_native_order(keys: Sequence[Any]) -> bool:
     return not (zones.are_mixed and any(map(_depends_on_fold, times)))
 
 
-def levels(keys: Sequence[Any]) -> Iterator[tuple[Sequence[Any], set[Any]]]:
+def levels(keys: Sequence[object]) -> Iterator[tuple[Sequence[Any], set[type[Any]]]]:
     """Yield the keys and the set of their types, then the same for the elements of their tuples, and so on."""
     while keys:
         kinds = set(map(type, keys))
@@ -313,10 +334,10 @@ def levels(keys: Sequence[Any]) -> Iterator[tuple[Sequence[Any], set[Any]]]:
         keys = list(chain.from_iterable(_instances(tuple, keys, kinds)))
 
 
-def _instances(base: type, items: Sequence[Any], kinds: set[Any]) -> Sequence[Any]:
+def _instances(base: type, items: Sequence[object], kinds: set[type]) -> Sequence[Any]:
     """Return the items that are instances of `base`. `kinds` has the types of all items."""
-    matches = sum(issubclass(kind, base) for kind in kinds)
-    if matches == len(kinds):
+    matches = [kind for kind in kinds if issubclass(kind, base)]
+    if len(matches) == len(kinds):
         return items
     if not matches:
         return ()
@@ -334,7 +355,7 @@ class Zones:
         self.are_mixed = False
         self._first: tzinfo | None = None
 
-    def add_keys(self, keys: Sequence[Any]) -> None:
+    def add_keys(self, keys: Sequence[object]) -> None:
         """Add the zones of the datetimes in `keys`, also inside tuples."""
         for items, kinds in levels(keys):
             self.add_times(_instances(datetime, items, kinds))
@@ -350,7 +371,7 @@ class Zones:
             self.are_mixed |= clock is not None and clock is not self._first
 
 
-def by_instant(key: Any) -> Any:
+def by_instant(key: object) -> object:
     """Return the key with a fixed offset in place of each zone, which honors `fold`."""
     if isinstance(key, datetime) and (offset := key.utcoffset()) is not None:
         return key.replace(tzinfo=timezone(offset))
@@ -359,7 +380,7 @@ def by_instant(key: Any) -> Any:
     return key
 
 
-def are_decodable(keys: Sequence[Any], encoded: Any) -> bool:
+def are_decodable(keys: Sequence[Any], encoded: pa.Array) -> bool:
     """Return True if `decode_keys` can recover these keys from `encoded`, the result of `encode_keys`."""
     kinds = set(map(type, keys))
     if kinds != {tuple}:
@@ -391,13 +412,15 @@ def decode_key(data: bytes) -> Any:
 # The functions below produce the same bytes as `encode_key`, for a whole list at once.
 
 
-def encode_keys(keys: Sequence[Any], nested: bool = False) -> Any:
-    """Encode a list of keys as a column (pa.BinaryArray). Raises UnsupportedKey."""
+def encode_keys(keys: Sequence[object], nested: bool = False) -> pa.Array:
+    """Encode a list of keys as a column. Raises UnsupportedKey."""
     kinds = set(map(type, keys))
-    if len(kinds) == 1 and len(keys) >= _FEW_KEYS and (encode := _LIST_ENCODERS.get(_base_type(kinds.pop()))):
-        column = encode(keys, nested)
-        if column is not None:
-            return column
+    if len(kinds) == 1 and len(keys) >= _FEW_KEYS:
+        base = _base_type(kinds.pop())
+        if base in _LIST_ENCODERS:
+            column = _LIST_ENCODERS[base](keys, nested)
+            if column is not None:
+                return column
     return binary_column(list(map(encode_key, keys, repeat(nested))))
 
 
@@ -409,8 +432,8 @@ def encode_joined(keys: Sequence[str]) -> bytes | None:
     return None
 
 
-def joined_keys(joined: bytes, count: int) -> Any:
-    """Convert `count` keys concatenated by `encode_joined` to an encoded column (pa.BinaryArray)."""
+def joined_keys(joined: bytes, count: int) -> pa.Array:
+    """Convert `count` keys concatenated by `encode_joined` to an encoded column."""
     raw = np.frombuffer(joined, np.uint8)
     if len(raw) >= 1 << 31:
         raise UnsupportedKey(f"{len(raw)} bytes of keys in one batch; lower shuffle.buffer_bytes_max")
@@ -420,27 +443,29 @@ def joined_keys(joined: bytes, count: int) -> Any:
     return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(offsets), pa.py_buffer(raw)])
 
 
-def _encode_strs(keys: Sequence[str], nested: bool) -> Any:
+def _encode_strs(keys: Sequence[str], nested: bool) -> pa.Array | None:
     joined = encode_joined(keys)
     if joined is None or (nested and 0 in joined):
         return None
-    return joined_keys(joined.replace(_STR, b"\x00" + _STR)[1:] + b"\x00" if nested else joined, len(keys))
+    if nested:  # Each string ends with a zero byte.
+        joined = joined.replace(_STR, b"\x00" + _STR)[1:] + b"\x00"
+    return joined_keys(joined, len(keys))
 
 
-def _encode_bytes_list(keys: Sequence[bytes], nested: bool) -> Any:
+def _encode_bytes_list(keys: Sequence[bytes], nested: bool) -> pa.Array:
     if nested:
         return binary_column([b"\x07%b\x00" % key.replace(b"\x00", b"\x00\xff") for key in keys])
     return binary_column([_BYTES + key for key in keys])
 
 
-def _encode_int_list(keys: Sequence[int], nested: bool) -> Any:
+def _encode_int_list(keys: Sequence[int], nested: bool) -> pa.Array | None:
     try:
         return encode_ints(np.array(array("q", keys)))
     except OverflowError:
         return None
 
 
-def _encode_floats(keys: Sequence[float], nested: bool) -> Any:
+def _encode_floats(keys: Sequence[float], nested: bool) -> pa.Array:
     """Encode the floats whose fractional part fits in 64 bits together, and the others one by one."""
     numbers = np.array(keys, np.float64)
     in_range = np.abs(numbers) < _TOP
@@ -448,19 +473,22 @@ def _encode_floats(keys: Sequence[float], nested: bool) -> Any:
     scaled = np.abs(fraction) * 2.0**64
     bits = scaled.astype(np.uint64)
     cells = np.empty((len(keys), 19), np.uint8)
-    cells[:, :10] = _cells(_INT64, whole.astype(np.int64) - (fraction < 0))
+    is_negative = fraction < 0
+    floors = whole.astype(np.int64) - is_negative.astype(np.int64)
+    cells[:, :10] = _cells(_INT64, floors)
     cells[:, 10] = _MORE[0]
-    cells[:, 11:] = np.where(fraction < 0, -bits, bits).astype(">u8").view(np.uint8).reshape(-1, 8)
+    cells[:, 11:] = np.where(is_negative, -bits, bits).astype(">u8").view(np.uint8).reshape(-1, 8)
     others = np.flatnonzero(~in_range | (scaled != np.floor(scaled)))
-    indices = 2 * np.arange(len(keys)) + (bits == 0)
     choices = _cut_cells(cells, 10)  # For each key, all of its cells and then only the floor.
+    indices = 2 * np.arange(len(keys)) + (bits == 0)  # Whole numbers take the second choice.
     if len(others):
         indices[others] = len(choices) + np.arange(len(others))
-        choices = pa.concat_arrays([choices, binary_column([encode_key(keys[row]) for row in others.tolist()])])
+        one_by_one = binary_column([encode_key(keys[row]) for row in others.tolist()])
+        choices = pa.concat_arrays([choices, one_by_one])
     return choices.take(number_column(indices))
 
 
-def _cut_cells(cells: Any, width: int) -> Any:
+def _cut_cells(cells: Bytes, width: int) -> pa.Array:
     """Return a column with two rows for each row of a byte matrix: all of it, and its first `width` bytes."""
     both = np.concatenate((cells, cells[:, :width]), axis=1)
     offsets = np.arange(2 * len(cells) + 1, dtype=np.int32) // 2 * both.shape[1]
@@ -468,7 +496,7 @@ def _cut_cells(cells: Any, width: int) -> Any:
     return pa.Array.from_buffers(pa.binary(), 2 * len(cells), [None, pa.py_buffer(offsets), pa.py_buffer(both)])
 
 
-def _encode_decimals(keys: Sequence[Decimal], nested: bool) -> Any:
+def _encode_decimals(keys: Sequence[Decimal], nested: bool) -> pa.Array | None:
     """Encode Decimals through a cache, since amounts repeat. It is keyed by text, because hashing a Decimal is slow."""
     texts = list(map(Decimal.__str__, keys))
     if max(map(len, texts)) < _CACHED_CHARS:
@@ -481,23 +509,25 @@ def _encode_decimal_text(text: str) -> bytes:
     return _encode_decimal(Decimal(text), False)
 
 
-def _encode_dates(keys: Sequence[date], nested: bool) -> Any:
+def _encode_dates(keys: Sequence[date], nested: bool) -> pa.Array:
     return fixed_width(_cells(_DATE, np.fromiter(map(date.toordinal, keys), np.int64, len(keys))))
 
 
-def _encode_datetimes(keys: Sequence[datetime], nested: bool) -> Any:
+def _encode_datetimes(keys: Sequence[datetime], nested: bool) -> pa.Array | None:
     zones = set(map(type, map(attrgetter("tzinfo"), keys)))
     if type(keys[0]) is not datetime or zones not in ({NoneType}, {timezone}):
         return None
     if timezone in zones:
-        tag, epoch = (_AWARE, _UTC_EPOCH)
+        tag = _AWARE
+        epoch = _UTC_EPOCH
     else:
-        tag, epoch = (_NAIVE, _EPOCH)
+        tag = _NAIVE
+        epoch = _EPOCH
     microseconds = map(floordiv, map(sub, keys, repeat(epoch)), repeat(_MICROSECOND))
     return fixed_width(_cells(tag, np.fromiter(microseconds, np.int64, len(keys))))
 
 
-def _encode_tuples(keys: Sequence[tuple[Any, ...]], nested: bool) -> Any:
+def _encode_tuples(keys: Sequence[tuple[object, ...]], nested: bool) -> pa.Array | None:
     if len(set(map(len, keys))) > 1 or not keys[0]:
         return None
     elements = [encode_keys(column, True) for column in zip(*keys, strict=True)]
@@ -505,7 +535,7 @@ def _encode_tuples(keys: Sequence[tuple[Any, ...]], nested: bool) -> Any:
 
 
 # Each takes keys of one type, and returns None if they must be encoded one by one.
-_LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], Any]] = {
+_LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], pa.Array | None]] = {
     bool: _encode_int_list,
     int: _encode_int_list,
     float: _encode_floats,
@@ -518,38 +548,40 @@ _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], Any]] = {
 }
 
 
-def encode_ints(numbers: "np.ndarray[Any, np.dtype[np.int64]]") -> Any:
+def encode_ints(numbers: Integers) -> pa.Array:
     """Encode int64 keys as a column."""
     return fixed_width(_cells(_INT64, numbers))
 
 
-def _cells(head: bytes, numbers: "np.ndarray[Any, np.dtype[np.int64]]") -> Any:
+def _cells(head: bytes, numbers: Integers) -> Bytes:
     """Return a byte matrix in which each row is `head` followed by a number plus 2^63, big-endian."""
     cells = np.empty((len(numbers), len(head) + 8), np.uint8)
     cells[:, : len(head)] = np.frombuffer(head, np.uint8)
-    cells[:, len(head) :] = (numbers.view(np.uint64) ^ np.uint64(_TOP)).astype(">u8").view(np.uint8).reshape(-1, 8)
+    big_endian = (numbers.view(np.uint64) ^ np.uint64(_TOP)).astype(">u8")
+    cells[:, len(head) :] = big_endian.view(np.uint8).reshape(-1, 8)
     return cells
 
 
-def fixed_width(cells: "np.ndarray[Any, np.dtype[np.uint8]]") -> Any:
+def fixed_width(cells: Bytes) -> pa.Array:
     """Convert a byte matrix to a binary column with one value per matrix row."""
     count, width = cells.shape
     offsets = np.arange(0, (count + 1) * width, width, dtype=np.int32)
     return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(offsets), pa.py_buffer(cells)])
 
 
-def without_tags(column: Any) -> Any:
+def without_tags(column: pa.Array) -> pa.Array:
     """Remove the first byte of each row of a binary column. Arrow's binary_slice fails on some slices."""
     count = len(column)
     offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + count + 1]
     cuts = np.empty(2 * count + 1, np.int32)  # Splits each row into its first byte and the rest.
-    cuts[0::2], cuts[1::2] = offsets, offsets[:-1] + 1
+    cuts[0::2] = offsets
+    cuts[1::2] = offsets[:-1] + 1
     parts = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
     return parts.take(number_column(np.arange(1, 2 * count, 2)))
 
 
-def decode_keys(column: Any) -> list[Any]:
-    """Decode a column (pa.BinaryArray) of decodable keys."""
+def decode_keys(column: pa.Array) -> list[Any]:
+    """Decode a column of decodable keys."""
     count = len(column)
     if count < _FEW_KEYS:
         return list(map(decode_key, column.to_pylist()))
@@ -559,8 +591,10 @@ def decode_keys(column: Any) -> list[Any]:
     tag = b""
     if (tags == tags[0]).all():
         tag = tags[:1].tobytes()
-    if tag == _STR and len(texts := str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)) == count:
-        return texts
+    if tag == _STR:
+        texts = str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)
+        if len(texts) == count:  # Otherwise a key contains the tag.
+            return texts
     if tag == _TUPLE:
         bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_NEXT_TUPLE)
         return list(map(tuple, map(str.split, bodies, repeat(_NEXT_STR))))
@@ -569,4 +603,6 @@ def decode_keys(column: Any) -> list[Any]:
         return words.view(np.int64).tolist()  # type: ignore[no-any-return]
     if tag == _NONE:
         return [None] * count
-    return list(without_tags(column).to_pylist() if tag == _BYTES else map(decode_key, column.to_pylist()))
+    if tag == _BYTES:
+        return list(without_tags(column).to_pylist())
+    return list(map(decode_key, column.to_pylist()))

@@ -28,7 +28,7 @@ from importlib import import_module
 from inspect import getattr_static, isdatadescriptor
 from operator import attrgetter, methodcaller
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
 from jobrunner.functions.reducers import BadValue
@@ -42,6 +42,8 @@ _KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
 _PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__getinitargs__")
 _KEEP_FOLD = methodcaller("__reduce_ex__", 4)  # For protocol 3, datetimes and times omit their `fold`.
 
+Reduction = str | tuple[object, ...]  # The result of `__reduce__`.
+
 _shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
 _registered: list[type] = []
 _order: tuple[Sequence[int], int] = (), 0
@@ -50,7 +52,8 @@ _order: tuple[Sequence[int], int] = (), 0
 def register_classes(classes: Sequence[type]) -> None:
     """Register the classes of the job that this process runs."""
     global _order
-    _registered[:], _order = classes, ((), -1)
+    _registered[:] = classes
+    _order = (), -1  # No order equals this one, so `order_classes` does not return early.
     order_classes(tuple(range(len(classes))), memo_classes(len(classes)))
 
 
@@ -68,9 +71,16 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
     if _order == (order, memo_size):
         return
     _order = order, memo_size
-    _shared[:] = [*_COMMON, *(_registered[at] if at >= 0 else type("RemovedClass", (_Removed,), {}) for at in order)]
+    classes = [_registered_class(index) for index in order]
+    _shared[:] = [*_COMMON, *classes]
     for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _own_reducers, layouts):
         cached.cache_clear()
+
+
+def _registered_class(index: int) -> type:
+    if index < 0:
+        return type("RemovedClass", (_Removed,), {})
+    return _registered[index]
 
 
 def class_order() -> tuple[Sequence[int], int]:
@@ -79,24 +89,28 @@ def class_order() -> tuple[Sequence[int], int]:
 
 
 class _Removed:
-    def __new__(cls, *arguments: Any) -> Any:
+    def __new__(cls, *arguments: object) -> NoReturn:
         raise BadValue("reused map output has an instance of a class that was changed or removed; run without --resume")
 
 
-def _shared_object(index: int) -> Any:
+def _shared_object(index: int) -> object:
     return _shared[index]
 
 
 @cache
-def _memo_objects() -> list[Any]:
+def _memo_objects() -> list[object]:
     """Return the common objects, then two entries for each class: itself, and its `Layout.restore` or a placeholder."""
-    objects: list[Any] = list(_COMMON)
+    objects: list[object] = list(_COMMON)
     for kind, layout in _record_layouts().items():
-        objects += kind, layout.restore if layout else partial(_Removed)
+        objects.append(kind)
+        if layout is None:
+            objects.append(partial(_Removed))
+        else:
+            objects.append(layout.restore)
     return objects
 
 
-def _memo_object(index: int) -> Any:
+def _memo_object(index: int) -> object:
     return _memo_objects()[index]
 
 
@@ -111,7 +125,8 @@ def _initial_memo() -> Any:
 def _prelude() -> bytes:
     """Return the opcodes that fill an unpickler's memo as `_initial_memo` does a pickler's."""
     opcodes = [pickle.GLOBAL, f"{__name__}\n{_memo_object.__name__}\n".encode()]
-    for index in (bytes([number]) for number in range(len(_memo_objects()))):
+    for number in range(len(_memo_objects())):
+        index = bytes([number])
         opcodes += pickle.DUP, pickle.BININT1, index, pickle.TUPLE1, pickle.REDUCE, pickle.BINPUT, index, pickle.POP
     return b"".join([*opcodes, pickle.POP])
 
@@ -131,17 +146,26 @@ NO_LAYOUT = Layout(lambda value: (value,))
 
 
 @cache
-def layouts() -> dict[Any, Layout]:
+def layouts() -> dict[type, Layout]:
     """Return the layouts of the built-in containers, and of the job's dataclasses and named tuples."""
-    containers = {tuple: Layout(tuple), list: Layout(list.copy), dict: Layout(dict.copy)}
-    sets = {kind: Layout(tuple, kind) for kind in (set, frozenset)}
-    records = {kind: layout for kind, layout in _record_layouts().items() if layout and _has_default_pickling(kind)}
-    return {**containers, **sets, **records}
+    known: dict[type, Layout] = {
+        tuple: Layout(tuple),
+        list: Layout(list.copy),
+        dict: Layout(dict.copy),
+        set: Layout(tuple, set),
+        frozenset: Layout(tuple, frozenset),
+    }
+    for kind, layout in _record_layouts().items():
+        if layout is not None and _has_default_pickling(kind):
+            known[kind] = layout
+    return known
 
 
 @cache
 def _record_layouts() -> dict[type, Layout | None]:
-    return {kind: _record_layout(kind) for kind in _shared[len(_COMMON) :][: _order[1]]}
+    _, memo_size = _order
+    own = _shared[len(_COMMON) :]
+    return {kind: _record_layout(kind) for kind in own[:memo_size]}
 
 
 def _record_layout(kind: Any) -> Layout | None:
@@ -150,16 +174,22 @@ def _record_layout(kind: Any) -> Layout | None:
     if not hasattr(kind, "__dataclass_fields__") or kind.__new__ is not object.__new__:
         return None
     names = [field.name for field in dataclasses.fields(kind)]
-    slots = [name for base in kind.__mro__ for name, item in vars(base).items() if type(item) is MemberDescriptorType]
+    slots: set[str] = set()
+    for base in kind.__mro__:
+        slots.update(name for name, item in vars(base).items() if type(item) is MemberDescriptorType)
     if any(name not in slots and isdatadescriptor(getattr_static(kind, name, None)) for name in names):
         return None
     has_dict = bool(kind.__dictoffset__)
-    if len(names) < 2 or set(slots) != set(() if has_dict else names):
+    if len(names) < 2:  # For one name, attrgetter does not return a tuple.
         return None
-    return Layout((_dict_reader if has_dict else _slots_reader)(names), _compile_restore(kind, names))
+    if has_dict and not slots:
+        return Layout(_dict_reader(names), _compile_restore(kind, names))
+    if not has_dict and slots == set(names):
+        return Layout(_slots_reader(names), _compile_restore(kind, names))
+    return None
 
 
-def _dict_reader(names: list[str]) -> Callable[[Any], Any]:
+def _dict_reader(names: list[str]) -> Callable[[Any], tuple[object, ...]]:
     def snapshot(value: Any) -> Any:
         state = value.__dict__
         if [*state] == names:
@@ -200,7 +230,7 @@ def _has_default_pickling(kind: type) -> bool:
 
 
 @cache
-def _own_reducers() -> dict[Any, Any]:
+def _own_reducers() -> dict[type, Callable[[Any], Reduction]]:
     """Return a dispatch table for the job's subclasses of key types that have a constructor but no pickling methods.
 
     Pickle would call that constructor with the finished value, which fails or converts the value a second time.
@@ -208,22 +238,28 @@ def _own_reducers() -> dict[Any, Any]:
     """
     own = _shared[len(_COMMON) :]
     folded = [kind for kind in own if kind.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)]
-    return dict.fromkeys(folded, _KEEP_FOLD) | {
-        kind: partial(_reduce_subclass, base)
-        for kind in own
-        for base in _KEY_BASES
-        if issubclass(kind, base)
-        and (kind.__new__ is not base.__new__ or base is tzinfo)
-        and all(getattr(kind, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
-    }
+    table: dict[type, Callable[[Any], Reduction]] = dict.fromkeys(folded, _KEEP_FOLD)
+    for kind in own:
+        for base in _KEY_BASES:
+            if issubclass(kind, base) and _has_only_own_constructor(kind, base):
+                table[kind] = partial(_reduce_subclass, base)
+    return table
 
 
-def _reduce_subclass(base: type, value: Any) -> Any:
-    arguments = () if base is tzinfo else value.__getnewargs__()
+def _has_only_own_constructor(kind: type, base: type) -> bool:
+    if kind.__new__ is base.__new__ and base is not tzinfo:
+        return False
+    return all(getattr(kind, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
+
+
+def _reduce_subclass(base: type, value: Any) -> Reduction:
+    arguments = ()
+    if base is not tzinfo:
+        arguments = value.__getnewargs__()
     return _new_instance, (base, type(value), *arguments), value.__getstate__()
 
 
-def _new_instance(base: Any, kind: type, *arguments: Any) -> Any:
+def _new_instance(base: Any, kind: type, *arguments: object) -> object:
     return base.__new__(kind, *arguments)
 
 
@@ -245,7 +281,7 @@ class RowPickler:
         self._pickler = pickle.Pickler(SimpleNamespace(write=self._written.append), 3, fix_imports=False)
         self._pickler.dispatch_table = _dispatch_table()
 
-    def dump(self, value: Any) -> bytes:
+    def dump(self, value: object) -> bytes:
         """Return the row for a snapshot of a value."""
         pickler = self._pickler
         written = self._written
@@ -260,9 +296,9 @@ class RowPickler:
             return written.pop()[:-1]
         return self._take_written()[:-1]
 
-    def dump_immutable(self, values: Sequence[Any]) -> list[bytes]:
+    def dump_immutable(self, values: Sequence[object]) -> list[bytes]:
         """Return a row for each value. Shared references are not preserved, so values must be immutable."""
-        separated = [_SEPARATOR] * (2 * len(values) + 1)
+        separated: list[object] = [_SEPARATOR] * (2 * len(values) + 1)
         separated[1::2] = values
         self._pickler.memo = self._memo
         self._pickler.fast = True
@@ -281,11 +317,13 @@ class RowPickler:
             return [self.dump(values[0])]
         return [self.dump_immutable([one])[0] for one in values]
 
-    def dump_snapshots(self, snapshots: Sequence[Any], kinds: Sequence[Any]) -> list[bytes]:
+    def dump_snapshots(self, snapshots: Sequence[object], kinds: Sequence[type | None]) -> list[bytes]:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
         rows = self.dump_immutable(snapshots)
-        restorers = {kind: layouts().get(kind, NO_LAYOUT).restore for kind in set(kinds)}
-        heads = {kind: bytes([*pickle.BINGET, _memo_objects().index(call)]) for kind, call in restorers.items() if call}
+        heads: dict[type | None, bytes] = {}  # The opcodes that fetch a type's `restore` from the memo.
+        for kind in set(kinds):
+            if kind in layouts() and (restore := layouts()[kind].restore):
+                heads[kind] = pickle.BINGET + bytes([_memo_objects().index(restore)])
         if not heads:
             return rows
         tail = pickle.TUPLE1 + pickle.REDUCE
@@ -303,23 +341,23 @@ def load_rows(rows: bytes | memoryview) -> list[Any]:
     return values
 
 
-def _reduce_zone(zone: ZoneInfo) -> Any:
+def _reduce_zone(zone: ZoneInfo) -> Reduction:
     """Refer to the class, which is in the memo, instead of to one of its methods."""
     if zone.key:
-        return (ZoneInfo, (zone.key,))
+        return ZoneInfo, (zone.key,)
     return zone.__reduce__()
 
 
-def _reduce_dateutil_zone(zone: Any) -> Any:
+def _reduce_dateutil_zone(zone: tzinfo) -> Reduction:
     """Refer to a zone by name if possible. Otherwise every row would hold its whole table of transitions."""
     gettz = sys.modules["dateutil.tz"].gettz
     name = repr(zone).rpartition("/zoneinfo/")[2].removesuffix("')")
     if "(" not in name and gettz(name) is zone:
-        return (_dateutil_zone, (name,))
+        return _dateutil_zone, (name,)
     return zone.__reduce_ex__(3)
 
 
-def _dateutil_zone(name: str) -> Any:
+def _dateutil_zone(name: str) -> object:
     zone = import_module("dateutil.tz").gettz(name)
     if zone is None:
         raise LookupError(f"dateutil does not know the time zone {name} on this worker")
@@ -329,7 +367,7 @@ def _dateutil_zone(name: str) -> Any:
 class _Nested:
     """A pickle inside a row, for a value that needs the latest protocol or a class that is not in the memo."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: object) -> None:
         self._file = io.BytesIO()
         pickler = _NumberingPickler(self._file, 5)
         pickler.dispatch_table = _dispatch_table()
@@ -338,11 +376,11 @@ class _Nested:
         except _UNPICKLABLE as error:
             raise BadValue(f"value {_shown(value)} cannot be pickled: {error}") from error
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> Reduction:
         return pickle.loads, (self._file.getvalue(),)
 
 
-def _shown(value: Any) -> str:
+def _shown(value: object) -> str:
     try:
         return f"{value!r:.200} of type {type(value).__name__}"
     except RecursionError:
@@ -350,8 +388,7 @@ def _shown(value: Any) -> str:
 
 
 class _NumberingPickler(pickle.Pickler):
-    def reducer_override(self, value: Any) -> Any:
-        is_shared = isinstance(value, type) and value in _shared
-        if is_shared:
-            return (_shared_object, (_shared.index(value),))
+    def reducer_override(self, value: object) -> Any:
+        if isinstance(value, type) and value in _shared:
+            return _shared_object, (_shared.index(value),)
         return NotImplemented

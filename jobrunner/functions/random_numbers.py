@@ -33,7 +33,9 @@ def draw_seeds() -> tuple[int, int]:
     """Draw a job's seeds from the global generators of `random` and `numpy.random`."""
     first = random.getrandbits(63)
     numpy_random: Any = sys.modules.get(_NUMPY)
-    return first, first if numpy_random is None else int.from_bytes(numpy_random.bytes(7))
+    if numpy_random is None:
+        return first, first
+    return first, int.from_bytes(numpy_random.bytes(7))
 
 
 def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
@@ -41,7 +43,8 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
     global _task, _seed
     _task = task
     for_random, for_numpy = seeds or (task.job, task.job)  # A sample of the input has no seeds.
-    random.seed(_seed := _derive(for_random))
+    _seed = _derive(for_random)
+    random.seed(_seed)
     _finder.seed = struct.unpack("4I", _derive(f"numpy {for_numpy}").to_bytes(16))
     numpy_random: Any = sys.modules.get(_NUMPY)
     if numpy_random is not None:
@@ -59,11 +62,16 @@ def drawn_generators() -> tuple[bool, bool, bool]:
     """
     _twin.seed(_seed)  # Cheaper than reading the state.
     numpy_random: Any = sys.modules.get(_NUMPY)
-    of_numpy = numpy_random and numpy_random.get_state(legacy=False)["state"].get("key", [0])[0] != _SEEDED
-    return random.getrandbits(64) != _twin.getrandbits(64), bool(of_numpy), bool(_generators)
+    of_numpy = False
+    if numpy_random is not None:
+        state = numpy_random.get_state(legacy=False)["state"]
+        words = state.get("key", [0])  # Only a Mersenne Twister has them.
+        of_numpy = bool(words[0] != _SEEDED)
+    of_random = random.getrandbits(64) != _twin.getrandbits(64)
+    return of_random, of_numpy, bool(_generators)
 
 
-def advance_generators(values: Iterable[Any]) -> None:
+def advance_generators(values: Iterable[object]) -> None:
     """Advance the generators among `values`, so that the next job gets different numbers."""
     for generator in _own_generators(values):
         if isinstance(generator, random.Random):
@@ -78,11 +86,17 @@ def importing_in_task(module: ModuleType) -> Iterator[None]:
     before = {name: _state(global_generator(name)) for name in ("random", _NUMPY) if name in sys.modules}
     yield
     for name in ("random", _NUMPY):
-        if _task is not None and name in sys.modules and (state := _state(global_generator(name))) != before.get(name):
-            _reseed(global_generator(name), repr(state).encode())
+        if _task is None or name not in sys.modules:
+            continue
+        generator = global_generator(name)
+        state = _state(generator)
+        if state != before.get(name):
+            _reseed(generator, repr(state).encode())
     values = list(vars(module).values())
     instances = [value for value in values if type(value).__module__ == module.__name__]
-    adopt_generators([*values, *(part for one in instances for part in getattr(one, "__dict__", {}).values())])
+    for instance in instances:
+        values += getattr(instance, "__dict__", {}).values()
+    adopt_generators(values)
 
 
 def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
@@ -95,17 +109,18 @@ def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
             yield generator
 
 
-def adopt_generators(values: Iterable[Any]) -> None:
+def adopt_generators(values: Iterable[object]) -> None:
     """Register the generators among `values` with `seed_task`. Otherwise all tasks would draw the same numbers."""
     for generator in _own_generators(values):
         if id(generator) not in _generators:
-            _generators[id(generator)] = generator, hashlib.sha256(repr(_state(generator)).encode()).digest()
+            state = hashlib.sha256(repr(_state(generator)).encode()).digest()
+            _generators[id(generator)] = generator, state
             if _task is not None:  # A task is importing a module.
-                _reseed(*_generators[id(generator)])
+                _reseed(generator, state)
 
 
 @contextmanager
-def generators_borrowed(values: Iterable[Any]) -> Iterator[None]:
+def generators_borrowed(values: Iterable[object]) -> Iterator[None]:
     """Adopt these generators for tasks that run in the user's own process, and restore their states afterwards."""
     global _task
     _task = None
@@ -120,20 +135,23 @@ def generators_borrowed(values: Iterable[Any]) -> Iterator[None]:
         _task = None
 
 
-def is_generator(value: Any) -> bool:
+def is_generator(value: object) -> bool:
     """Return whether the value holds the state of a generator. A numpy Generator has it in its bit generator."""
     numpy_random = sys.modules.get(_NUMPY)
     kinds = (random.Random, *(getattr(numpy_random, name, ()) for name in ("RandomState", "BitGenerator")))
     return issubclass(type(value), kinds) and not issubclass(type(value), random.SystemRandom)
 
 
-def global_generator_name(value: Any) -> str:
+def global_generator_name(value: object) -> str:
     """Return the name of the module whose global generator is `value`, or "".
 
     `from random import random` imports a bound method of such a generator.
     """
-    names = ("random", _NUMPY) if is_generator(value) else ()
-    return next((name for name in names if name in sys.modules and value is global_generator(name)), "")
+    if is_generator(value):
+        for name in ("random", _NUMPY):
+            if name in sys.modules and value is global_generator(name):
+                return name
+    return ""
 
 
 def global_generator(module: str) -> Any:
@@ -145,10 +163,11 @@ def global_generator(module: str) -> Any:
 
 def _derive(base: object) -> int:
     assert _task is not None
-    return int.from_bytes(hashlib.sha256(f"{base} {_task.stage} {_task.partition}".encode()).digest()[:16])
+    digest = hashlib.sha256(f"{base} {_task.stage} {_task.partition}".encode()).digest()
+    return int.from_bytes(digest[:16])
 
 
-def _state(generator: Any) -> Any:
+def _state(generator: Any) -> object:
     if isinstance(generator, random.Random):
         return generator.getstate()
     return copy.deepcopy(getattr(generator, "_bit_generator", generator)).random_raw(4).tolist()
@@ -160,7 +179,8 @@ def _reseed(generator: Any, state: bytes) -> None:
     if isinstance(generator, random.Random):
         generator.seed(seed)
     elif hasattr(generator, "set_state"):
-        _copy_state(kind(type(generator._bit_generator)(seed)), generator)
+        bit_generator = type(generator._bit_generator)(seed)
+        _copy_state(kind(bit_generator), generator)
     else:
         _copy_state(kind(seed), generator)
 
@@ -186,11 +206,11 @@ class _SeededImport(MetaPathFinder):
             return None
         sys.meta_path.remove(self)
         spec = importlib.util.find_spec(fullname)
-        loader: Any = spec.loader if spec is not None else None
-        if loader is not None:
+        if spec is not None and spec.loader is not None:
+            loader: Any = spec.loader
             load = loader.exec_module
 
-            def exec_module(module: Any) -> None:
+            def exec_module(module: ModuleType) -> None:
                 load(module)
                 module.seed(self.seed)
 

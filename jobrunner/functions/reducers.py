@@ -83,21 +83,21 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         if seen:
             yield key, self.finish(total)
 
-    def start(self, key: Any, value: Any) -> Any:
+    def start(self, key: object, value: object) -> Any:
         """Return `first(value)`. Raises BadValue naming key and value."""
         try:
             return self.first(value)
         except TypeError as error:
             raise self.refuse(key, value, error) from error
 
-    def take(self, key: Any, total: Any, value: Any) -> Any:
+    def take(self, key: object, total: object, value: object) -> Any:
         """Return `total` merged with one more mapped value. Raises BadValue naming key and value."""
         try:
             return self.merge(total, self.first(value))
         except TypeError as error:
             raise self.refuse(key, value, error) from error
 
-    def refuse(self, key: Any, value: Any, error: Exception) -> BadValue:
+    def refuse(self, key: object, value: object, error: Exception) -> BadValue:
         name = type(self).__name__
         shown = f"{value!r:.200} of type {type(value).__name__}"
         return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
@@ -113,7 +113,7 @@ class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
             raise SpecError(f"{type(self).__name__}: found {self.field!r}, allowed: the name of one field, or nothing")
 
 
-def refuse_field(key: str, reducer: Any) -> None:
+def refuse_field(key: str, reducer: object) -> None:
     """Raise SpecError if a reducer that receives the values of pairs names a field."""
     if isinstance(reducer, FieldReducer) and reducer.field is not None:
         raise SpecError(
@@ -135,10 +135,13 @@ def _number(value: Any) -> Any:
     return total
 
 
-def _numpy_kind(value: Any) -> str:
+def _numpy_kind(value: object) -> str:
     """Return the `dtype.kind` of a numpy scalar, an array or a pandas Series, or "" for any other value."""
-    dtype = getattr(value, "dtype", None)
-    return dtype.kind if type(dtype).__module__.startswith("numpy") else ""  # type: ignore[union-attr]
+    dtype: Any = getattr(value, "dtype", None)
+    if not type(dtype).__module__.startswith("numpy"):
+        return ""
+    kind: str = dtype.kind
+    return kind
 
 
 def _widened(value: Any) -> Any:
@@ -173,7 +176,10 @@ def _refuse_inexact_container(value: Any) -> None:
     if not hasattr(value, "__array__"):
         return
     # The class is asked, because a data frame presents its columns as attributes.
-    dtypes = [value.dtype] if hasattr(type(value), "dtype") else getattr(value, "dtypes", ())
+    if hasattr(type(value), "dtype"):
+        dtypes = [value.dtype]
+    else:
+        dtypes = getattr(value, "dtypes", [])
     for dtype in dtypes:
         if not str(dtype).lower().endswith("float64"):
             raise TypeError(f"its sums of {dtype} could overflow or lose precision; convert it to a numpy array")
@@ -190,7 +196,9 @@ def _added(left: Any, right: Any) -> Any:
     if type(total) is int:
         return total
     if type(total) is float:
-        return total if total == total else _NAN
+        if total == total:
+            return total
+        return _NAN
     if type(total) is Decimal:
         return _EXACT.add(left, right)
     kind = _numpy_kind(total)
@@ -248,13 +256,13 @@ class Sum(FieldReducer, frozen=True):
     its last digit may differ from `sum()` over all values.
     """
 
-    def first(self, value: Any) -> Any:
+    def first(self, value: object) -> object:
         return _number(value)
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: object, right: object) -> object:
         return _added(left, right)
 
-    def gather(self, values: list[Any]) -> Any:
+    def gather(self, values: list[object]) -> object:
         return _total(values)
 
 
@@ -265,13 +273,13 @@ class Count(BuiltinReducer, frozen=True):
     key.
     """
 
-    def first(self, value: Any) -> Any:
+    def first(self, value: object) -> int:
         return 1
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: int, right: int) -> int:
         return left + right
 
-    def gather(self, values: list[Any]) -> Any:
+    def gather(self, values: list[object]) -> int:
         return len(values)
 
 
@@ -302,15 +310,18 @@ def holds_nan(values: list[Any], seen: set[type] | None = None) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _compared_fields(kind: Any) -> list[str]:
+def _compared_fields(kind: type) -> list[str]:
     """Return the names of the fields by which a dataclass, an attrs class or a msgspec.Struct is compared."""
     if is_dataclass(kind):
         return [field.name for field in fields(kind) if field.compare]
     attributes = getattr(kind, "__attrs_attrs__", ())
-    return [field.name for field in attributes if field.order] or list(getattr(kind, "__struct_fields__", ()))
+    ordered = [field.name for field in attributes if field.order]
+    if ordered:
+        return ordered
+    return list(getattr(kind, "__struct_fields__", ()))
 
 
-def _comparable(values: list[Any]) -> tuple[list[Any], Callable[[Any], Any] | None]:
+def _comparable(values: list[object]) -> tuple[list[Any], Callable[[object], Any] | None]:
     """Return the values that contain no NaN, and a sort key for them if they need one.
 
     Comparisons with a NaN would make the result depend on how the values are divided among tasks. So would those of
@@ -319,7 +330,9 @@ def _comparable(values: list[Any]) -> tuple[list[Any], Callable[[Any], Any] | No
     kinds: set[type] = set()
     if holds_nan(values, kinds):
         values = [value for value in values if not holds_nan([value], kinds)]
-    return values, _exact if kinds and any(kind.__module__ == "numpy" for kind in kinds) else None
+    if kinds and any(kind.__module__ == "numpy" for kind in kinds):
+        return values, _exact
+    return values, None
 
 
 def _exact(value: Any) -> Any:
@@ -334,7 +347,7 @@ def _exact(value: Any) -> Any:
     return value
 
 
-def _extreme(choose: Callable[..., Any], values: list[Any]) -> Any:
+def _extreme(choose: Callable[..., object], values: list[object]) -> object:
     """Apply `min` or `max`."""
     others, key = _comparable(values)
     return choose(others, key=key, default=values[0])
@@ -346,12 +359,12 @@ class Min(FieldReducer, frozen=True):
     Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
     """
 
-    def fold(self, partials: list[Any]) -> Any:
+    def fold(self, partials: list[object]) -> object:
         if len(partials) == 1:
             return partials[0]
         return _extreme(min, partials)
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: object, right: object) -> object:
         return self.fold([left, right])
 
 
@@ -361,12 +374,12 @@ class Max(FieldReducer, frozen=True):
     Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
     """
 
-    def fold(self, partials: list[Any]) -> Any:
+    def fold(self, partials: list[object]) -> object:
         if len(partials) == 1:
             return partials[0]
         return _extreme(max, partials)
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: object, right: object) -> object:
         return self.fold([left, right])
 
 
@@ -376,19 +389,22 @@ class Mean(FieldReducer, frozen=True):
     The result is a float for ints and floats, a Decimal for Decimals, and a Fraction for Fractions.
     """
 
-    def first(self, value: Any) -> tuple[Any, int]:
+    def first(self, value: object) -> tuple[object, int]:
         return _number(value), 1
 
-    def merge(self, left: Any, right: Any) -> tuple[Any, int]:
-        return _added(left[0], right[0]), left[1] + right[1]
+    def merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
+        left_total, left_count = left
+        right_total, right_count = right
+        return _added(left_total, right_total), left_count + right_count
 
-    def gather(self, values: list[Any]) -> tuple[Any, int]:
+    def gather(self, values: list[object]) -> tuple[object, int]:
         return _total(values), len(values)
 
     def finish(self, partial: Any) -> Any:
         total, count = partial
         if type(total) is Decimal:
-            return Context(prec=max(_DIGITS, len(total.as_tuple().digits))).divide(total, count)
+            digits = max(_DIGITS, len(total.as_tuple().digits))
+            return Context(prec=digits).divide(total, count)
         if _numpy_kind(total) == "O" and _holds_only_ints(total):  # See `_exact_integers`.
             return (total / count).astype("float64")
         return total / count
@@ -401,7 +417,7 @@ class Distinct(FieldReducer, frozen=True):
     To get the values themselves, use (key, value) as the key.
     """
 
-    def first(self, value: Any) -> frozenset[bytes]:
+    def first(self, value: object) -> frozenset[bytes]:
         from jobrunner.functions.keys import UnsupportedKey, encode_key  # Lazy, because it imports pyarrow.
 
         try:
@@ -409,17 +425,17 @@ class Distinct(FieldReducer, frozen=True):
         except UnsupportedKey as error:
             raise TypeError(str(error)) from error
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: frozenset[bytes], right: frozenset[bytes]) -> frozenset[bytes]:
         return left | right
 
-    def finish(self, partial: Any) -> int:
+    def finish(self, partial: frozenset[bytes]) -> int:
         return len(partial)
 
 
 class First(BuiltinReducer, frozen=True):
     """The first value emitted for each key, in input file order and then record order."""
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: object, right: object) -> object:
         return left
 
 
@@ -435,18 +451,18 @@ class TopK(BuiltinReducer, frozen=True):
         if type(self.count) is not int or self.count < 1:
             raise SpecError(f"TopK: found {self.count!r}, allowed: a whole number of values, at least 1")
 
-    def first(self, value: Any) -> list[Any]:
+    def first(self, value: object) -> list[object]:
         return [value]
 
-    def gather(self, values: list[Any]) -> list[Any]:
+    def gather(self, values: list[object]) -> list[object]:
         others, key = _comparable(values)
         ordered = sorted(others, key=key, reverse=True)  # Stable even in reverse.
         return (ordered or values)[: self.count]
 
-    def fold(self, partials: list[Any]) -> Any:
+    def fold(self, partials: list[list[object]]) -> list[object]:
         return self.gather(list(chain.from_iterable(partials)))
 
-    def merge(self, left: Any, right: Any) -> list[Any]:
+    def merge(self, left: list[object], right: list[object]) -> list[object]:
         return self.gather(left + right)
 
 

@@ -101,24 +101,28 @@ class SlotState:
     def __init__(self, job: str, reserve: Reserve | None) -> None:
         self.job = job
         self._reserve = reserve or self._reserve_here
-        self._attributes: dict[int, tuple[Any, dict[str, Any]]] = {}  # By id of the function, which is kept alive.
+        self._attributes: dict[
+            int, tuple[object, dict[str, object]]
+        ] = {}  # By id of the function, which is kept alive.
         self._limiters: dict[int, RateLimiter] = {}
         self._schedules: dict[int, CallSchedule] = {}
         self._loop: LoopThread | None = None
 
-    def set_up(self, function: Any, instance: Any, call: Callable[[Callable[[], Any]], Any]) -> None:
+    def set_up(self, function: object, instance: Any, call: Callable[[Callable[[], object]], object]) -> None:
         """Call `setup_slot()` of the first instance of `function` with `call`, and give later ones its attributes."""
         if id(function) in self._attributes:
-            for name, value in self._attributes[id(function)][1].items():
+            _, attributes = self._attributes[id(function)]
+            for name, value in attributes.items():
                 object.__setattr__(instance, name, value)
             return
-        before = {name: (value, _digest(value)) for name, value in _attributes(instance).items()}
+        before = _attributes(instance)
+        digests = {name: _digest(value) for name, value in before.items()}
         with random_state_kept():  # A task must draw the same numbers whether or not it is the first in its slot.
             call(instance.setup_slot)
         changed = {
             name: value
             for name, value in _attributes(instance).items()
-            if name not in before or before[name][0] is not value or before[name][1] != _digest(value)
+            if name not in before or before[name] is not value or digests[name] != _digest(value)
         }
         self._attributes[id(function)] = function, changed
 
@@ -128,7 +132,8 @@ class SlotState:
         return self._limiters[limits.group]
 
     def _reserve_here(self, limits: CallLimits, wanted: int) -> Reservation:
-        return self._schedules.setdefault(limits.group, CallSchedule()).reserve(limits.rate, wanted, time.monotonic())
+        schedule = self._schedules.setdefault(limits.group, CallSchedule())
+        return schedule.reserve(limits.rate, wanted, time.monotonic())
 
     @property
     def loop(self) -> LoopThread:
@@ -140,10 +145,12 @@ class SlotState:
     def call_in_loop(self, function: Callable[[], Any]) -> Any:
         """Call a function inside the event loop. Await a coroutine, and convert an async generator to a generator."""
 
-        async def outcome() -> tuple[Any, BaseException | None]:
+        async def outcome() -> tuple[object, BaseException | None]:
             try:
                 result = function()
-                return await result if inspect.iscoroutine(result) else result, None
+                if inspect.iscoroutine(result):
+                    result = await result
+                return result, None
             except BaseException as error:  # Raised below, so that its traceback has no frames of asyncio.
                 return None, error
 
@@ -154,8 +161,8 @@ class SlotState:
             return self._iterate(result)
         return result
 
-    def _iterate(self, items: AsyncIterator[Any]) -> Iterator[Any]:
-        async def take() -> Any:
+    def _iterate(self, items: AsyncIterator[object]) -> Iterator[object]:
+        async def take() -> object:
             return await anext(items, _END)
 
         while (item := self.call_in_loop(take)) is not _END:
@@ -218,7 +225,7 @@ def random_state_kept() -> Iterator[None]:
         numpy.random.set_state(numpy_state)
 
 
-def _attributes(instance: Any) -> dict[str, Any]:
+def _attributes(instance: object) -> dict[str, object]:
     """Return the attributes of an object, including those in `__slots__`."""
     found = dict(getattr(instance, "__dict__", {}))
     for kind in type(instance).__mro__:
@@ -229,7 +236,7 @@ def _attributes(instance: Any) -> dict[str, Any]:
     return found
 
 
-def _digest(value: Any) -> bytes:
+def _digest(value: object) -> bytes:
     """Return a digest that shows whether a value was modified in place, or b"" if it cannot be pickled."""
     import cloudpickle
 

@@ -10,9 +10,14 @@ Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from jobrunner.encoding.arrow import Integers
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
 
@@ -33,7 +38,7 @@ def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:
     return [ordered[number * len(ordered) // reducers][:CUT_BYTES_MAX] for number in range(1, reducers)]
 
 
-def cut_order(keys: Any, order: Any, cuts: Sequence[bytes], *, composite: bool) -> list[int]:
+def cut_order(keys: "pa.Array", order: "Integers", cuts: Sequence[bytes], *, composite: bool) -> list[int]:
     """Return the number of rows before each cut. `order` holds the indices that sort the column `keys`."""
     if composite:  # Cuts must be escaped like the elements of composite keys.
         cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
@@ -49,7 +54,7 @@ def cut_order(keys: Any, order: Any, cuts: Sequence[bytes], *, composite: bool) 
 class _Ordered:
     """A sorted view of a column for bisect. Only the rows that bisect probes are converted to Python objects."""
 
-    def __init__(self, keys: Any, order: Any) -> None:
+    def __init__(self, keys: "pa.Array", order: "Integers") -> None:
         self._keys = keys
         self._order = order
 

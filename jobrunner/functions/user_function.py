@@ -97,9 +97,10 @@ class UserFunction(msgspec.Struct, frozen=True):
         yield body
         yield self.closing()
 
-    def results(self, records: Iterable[Any]) -> Iterator[Iterable[Any]]:
+    def results(self, records: Iterable[object]) -> Iterator[Iterable[Any]]:
         """Call the function on each record and yield its results, skipping None. Raises BadResult."""
-        call, checked = self.call, None  # `checked` is the code of a generator known to have no return value.
+        call = self.call
+        checked = None  # The code of a generator that is known to have no return value.
         for record in records:  # map() would mistake a StopIteration from user code for the end.
             result = call(record)
             kind = type(result)
@@ -111,14 +112,16 @@ class UserFunction(msgspec.Struct, frozen=True):
             elif result is not None:
                 yield items_of(result, counted=self.counted)
 
-    def table(self, batch: Any) -> Iterable[Any]:
+    def table(self, batch: object) -> Iterable[Any]:
         """Call the function on a record batch. Return a tuple of zero or one tables. Raises BadResult."""
         return _tables(self.call(batch))
 
     def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
-        return self.items(function() if function is not None else None, part)
+        if function is None:
+            return ()
+        return self.items(function(), part)
 
-    def items(self, result: Any, part: str = "") -> Iterable[Any]:
+    def items(self, result: object, part: str = "") -> Iterable[Any]:
         """Return the pairs or tables in the result of a call. Raises BadResult."""
         if self.batch:
             return _tables(result, part)
@@ -147,14 +150,14 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
     raise BadResult(f"expected an iterable of {wanted}, or None; {_got(result, part)}: {remedy}")
 
 
-def returned_items(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
+def returned_items(result: object, part: str = "", *, counted: bool = False) -> Iterable[Any]:
     """Return the pairs in a generator's return value. True and False are treated as a status and ignored."""
     if isinstance(result, bool):
         return ()
     return items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
 
 
-def _with_returned(generator: Generator[Any, None, Any], part: str, counted: bool) -> Iterator[Any]:
+def _with_returned(generator: Generator[object, None, object], part: str, counted: bool) -> Iterator[object]:
     result = yield from generator
     if result is not None:
         yield from returned_items(result, part, counted=counted)
@@ -178,12 +181,12 @@ def _only_yields(code: CodeType) -> bool:
     return True
 
 
-def _is_plain_generator(function: Any) -> bool:
+def _is_plain_generator(function: object) -> bool:
     code = getattr(function, "__code__", None)
     return inspect.isgeneratorfunction(function) and code is not None and _only_yields(code)
 
 
-def _remedy(result: Any, *, counted: bool) -> str | None:
+def _remedy(result: object, *, counted: bool) -> str | None:
     """Return a suggested fix, or None if the result is valid."""
     one = "`yield key, value`, or return [(key, value)]"
     if counted:
@@ -207,7 +210,7 @@ def _remedy(result: Any, *, counted: bool) -> str | None:
     return None
 
 
-def _until_exhausted(items: Iterable[Any]) -> Iterator[Any]:
+def _until_exhausted(items: Iterable[object]) -> Iterator[object]:
     """Yield from an iterator that calls user code, without mistaking a StopIteration from that code for the end."""
     take = iter(items).__next__
     while True:
@@ -225,7 +228,7 @@ def _until_exhausted(items: Iterable[Any]) -> Iterator[Any]:
         yield item
 
 
-def _tables(result: Any, part: str = "") -> Iterable[Any]:
+def _tables(result: object, part: str = "") -> Iterable[Any]:
     """Return the result of a batch function as an iterable of at most one table."""
     if result is None:
         return ()
@@ -237,11 +240,14 @@ def _tables(result: Any, part: str = "") -> Iterable[Any]:
     raise BadResult(f"expected {_TABLE}, or None; {_got(result, part)}: {remedy}")
 
 
-def _got(result: Any, part: str) -> str:
-    return f"got {result!r:.200} of type {type(result).__name__}{f' from {part}' if part else ''}"
+def _got(result: object, part: str) -> str:
+    got = f"got {result!r:.200} of type {type(result).__name__}"
+    if part:
+        return f"{got} from {part}"
+    return got
 
 
-def reducer_number(result: Any, key: Any, reducers: int) -> int:
+def reducer_number(result: Any, key: object, reducers: int) -> int:
     """Return the result of a partition function as a plain int. Raises BadResult."""
     try:
         number = index(result)  # Also accepts numpy ints.
@@ -262,19 +268,31 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
     """
     if inspect.isroutine(function):
         return _prepare_routine(function, counted)
-    # An async class may open connections anywhere, which needs a running event loop.
-    call = slot_state().call_in_loop if is_async(function) else _call_and_await
-    make = function if isinstance(function, type) else partial(copy.deepcopy, function)
-    instance = call(make)
+    call: Callable[[Callable[[], Any]], Any] = _call_and_await
+    if is_async(function):  # An async class may open connections anywhere, which needs a running event loop.
+        call = slot_state().call_in_loop
+    if isinstance(function, type):
+        instance = call(function)
+    else:
+        instance = call(partial(copy.deepcopy, function))
     if has_slot_setup(instance):
         slot_state().set_up(function, instance, lambda method: _check_slot_setup(call(method), function))
-    setup, close = (getattr(instance, name, None) for name in ("setup", "close"))
+
+    def hook(name: str) -> Callable[[], Any] | None:
+        found = getattr(instance, name, None)
+        if found is None:
+            return None
+        return partial(call, found)
+
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
+    per_record = instance
+    if inspect.isfunction(method):
+        per_record = instance.__call__  # Saves a lookup per record.
     return UserFunction(
         name=function_name(function),
-        call=instance.__call__ if inspect.isfunction(method) else instance,  # Saves a lookup per record.
-        setup=None if setup is None else partial(call, setup),
-        close=None if close is None else partial(call, close),
+        call=per_record,
+        setup=hook("setup"),
+        close=hook("close"),
         always_iterable=_is_plain_generator(method),
         batch=is_batch(instance),
         blocks=takes_blocks(instance),
@@ -288,13 +306,12 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
 
 def _call_and_await(method: Callable[[], Any]) -> Any:
     result = method()
-    is_pending = inspect.iscoroutine(result) or inspect.isasyncgen(result)
-    if is_pending:
+    if inspect.iscoroutine(result) or inspect.isasyncgen(result):
         return slot_state().call_in_loop(lambda: result)
     return result
 
 
-def _check_slot_setup(result: Any, function: Any) -> None:
+def _check_slot_setup(result: object, function: object) -> None:
     if inspect.isgenerator(result):  # Its body has not even run.
         raise BadResult(f"{function_name(function)}: setup_slot() cannot yield; emit pairs from setup() instead")
 
@@ -311,7 +328,7 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
     limiter = slot_state().limiter(limits)
     progress = task().progress
 
-    def limited(record: Any) -> Any:
+    def limited(record: object) -> object:
         while (delay_s := limiter.take()) != 0:
             if delay_s is None:
                 limiter.renew()
@@ -327,8 +344,8 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
 def _prepare_routine(function: Any, counted: bool) -> UserFunction:
     """Prepare a plain function. Cached, because inspection is slow relative to a short attempt."""
     return UserFunction(
-        function_name(function),
-        function,
+        name=function_name(function),
+        call=function,
         always_iterable=_is_plain_generator(function),
         batch=is_batch(function),
         blocks=takes_blocks(function),
@@ -357,7 +374,7 @@ def prepare_map(step: Any) -> UserFunction:
     return with_limits(function, getattr(step, "limits", None))
 
 
-def function_name(function: Any) -> str:
+def function_name(function: object) -> str:
     """Return a function's display name, such as `words (wordcount.py:4)`."""
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None) or type(function).__qualname__
     code = getattr(function, "__code__", None)
