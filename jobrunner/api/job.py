@@ -71,6 +71,6 @@ class Job(JobDefinition):
         Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
         Unavailable or Unknown if no master responded in time. After Unknown, rerun with the same `job_id`.
         """
-        from jobrunner.launch.run import run_job  # Workers import Job too, and do not need the client.
+        from jobrunner.launch.run import run_from_python  # Workers import Job too, and do not need the client.
 
-        return run_job(self, options)
+        return run_from_python(self, options)

@@ -96,7 +96,9 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
 
     located = locate(where)
     settings = client_settings(where, config=config, sets=sets)
-    return Client(located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings)
+    client = Client(located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings)
+    client.connection.options = where.arguments().strip()
+    return client
 
 
 def client_settings(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> Settings:

@@ -29,8 +29,6 @@ from jobrunner.launch.rollback import Checkpoint
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import JobError, JobState, JobStatus, OutputTotals, StageStatus, without_phases
-from jobrunner.protocol.host import default_slots
-from jobrunner.protocol.run_options import LaunchOptions, resolve_options
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners, written_counters
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.job_code import JobCode
@@ -49,7 +47,7 @@ from jobrunner.submission.prepare import JobRequest, prepare, sentinel
 
 logger = logging.getLogger(__name__)
 
-_NEEDS_CLUSTER = ("cluster", "ray", "masters", "workers", "resume", "checkpoint")
+_NEEDS_CLUSTER = ("resume", "checkpoint")
 
 
 class LocalJob:
@@ -127,18 +125,17 @@ class LocalJob:
 
 
 @exclusive()
-def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, launch: LaunchOptions) -> JobStatus:
+def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 
-    `launch` has the launch options that were given. Raises SpecError, and the errors of a commit.
+    `slots` is the slot count to plan for. Raises SpecError, and the errors of a commit.
     """
-    given = {**request.options, **launch}
-    for name in (name for name in _NEEDS_CLUSTER if given.get(name)):
-        raise SpecError(f"inline: given together with {name}, allowed: one of them")
+    for name in _NEEDS_CLUSTER:
+        if request.options.get(name):
+            raise SpecError(f"inline: given together with {name}, allowed: one of them")
     if settings.output.external_lock:
         raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
-    slots = default_slots(settings, slots=resolve_options(LaunchOptions, launch)["slots"])
     clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
     built = prepare(job, request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
     job = request.applied_to(job)

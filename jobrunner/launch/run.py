@@ -1,26 +1,26 @@
-"""Running a job to completion, on an embedded cluster, on Ray, or on an existing cluster.
+"""`run_job`, which runs a job to completion for Python and for the command line.
 
-An embedded cluster's processes are forked first, before this process has an event loop or threads, and start up while
-the job is validated and planned. Ctrl-C kills the job before stopping the cluster, so that its files are cleaned up.
+    run_job ─┬─ a running cluster   connect ─► submit ─► wait
+             ├─ inline              plan ─► run each task here ─► commit
+             ├─ Ray                 plan, and start a cluster ─► send ─► wait ─► stop
+             └─ embedded            fork ─► start a cluster, and meanwhile import and plan ─► send ─► wait ─► stop
+
+An embedded cluster is forked before this process has an event loop, threads or the user's code. So this module imports
+nearly everything lazily, and takes the job and the settings as functions, to call them as late as possible.
 """
 
-import contextlib
-import logging
-import time
+import signal
+import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError
-from functools import cache, partial
-from pathlib import Path
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from types import FrameType
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.client import Client
-from jobrunner.client.handle import ENDED, JobHandle, JobResult, add_resume_note, result_for_python
-from jobrunner.errors import JobrunnerError, SpecError, Unavailable
-from jobrunner.graph.definition import JobDefinition
-from jobrunner.protocol.client import JobState, JobStatus, Keeping
-from jobrunner.protocol.host import default_slots
+from jobrunner.errors import SpecError, Unavailable
+from jobrunner.launch.progress import OnStatus, Outcome, Progress, Started, wait_for_end
 from jobrunner.protocol.run_options import (
     LaunchOptions,
     RunOptions,
@@ -29,80 +29,166 @@ from jobrunner.protocol.run_options import (
     resolve_options,
     select_options,
 )
-from jobrunner.protocol.values import ResourceRequest
-from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.settings import ClusterSection, Settings
+from jobrunner.spec.settings import Settings
 from jobrunner.submission.exclusive import exclusive
-from jobrunner.submission.prepare import JobRequest, make_request, prepare, send
 from jobrunner.system.hash_seed import has_hash_seed
 
 if TYPE_CHECKING:
-    from jobrunner.cluster.embedded import EmbeddedCluster
-    from jobrunner.cluster.job_cluster import JobCluster
-    from jobrunner.cluster.ray.job import RayJobCluster
-    from jobrunner.planner.build import BuiltJob
-    from jobrunner.resume.submitter.resumption import KeptWork
+    from jobrunner.client.client import Client
+    from jobrunner.client.handle import JobHandle, JobResult
+    from jobrunner.graph.definition import JobDefinition
+    from jobrunner.submission.prepare import JobRequest
 
-logger = logging.getLogger(__name__)
-
-_CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
-
-_NOTIFICATIONS_S = 10.0
-_POLL_S = 0.05
-_TOO_LATE = "too late"
+# The options that cannot be given together with the first one.
+_EXCLUDED = {
+    "inline": ("cluster", "ray", "masters", "workers"),
+    "ray": ("cluster",),
+    "cluster": ("masters", "workers", "slots"),
+}
 
 
-class EmbeddedEnd(msgspec.Struct, frozen=True):
-    """The outcome of a job on an embedded cluster."""
+class Launch(msgspec.Struct, frozen=True, kw_only=True):
+    """A job to run, and the place to run it."""
 
-    status: JobStatus
-    kept: Path | None  # The cluster's directory, which is kept if the job did not commit.
-    is_resumable: bool = False  # Its finished work is kept.
+    options: LaunchOptions  # Only those that were given. The next two fields stand for `settings` and `cluster`.
+    load_settings: Callable[[], Settings]
+    connect: "Callable[[], Client] | None"  # Set to use a running cluster, which has its own settings.
+    load_job: "Callable[[], tuple[JobDefinition, JobRequest]]"
+    forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
+    handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job can go on without this process.
 
 
-def run_job(job: JobDefinition, given: RunOptions) -> JobResult:
+def run_job(launch: Launch, progress: Progress) -> Outcome:
+    """Run a job until it has committed, failed or been killed.
+
+    Ctrl-C kills the job and stops its cluster, except on a running cluster, where it only ends the wait.
+    Raises SpecError if the job or the options are invalid, and Unavailable or Unknown if no master responds.
+    """
+    options = resolve_options(LaunchOptions, launch.options)
+    _check_combination(launch)
+    if launch.connect is not None:
+        with launch.connect() as client:
+            return _run_on_cluster(client, launch, progress)
+    if options["inline"]:
+        return _run_inline(launch, progress)
+    if options["ray"]:
+        return _run_on_ray(launch, progress)
+    return _run_embedded(launch, options, progress)
+
+
+def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
-    check_names(RunOptions, given)
-    launch = resolve_options(LaunchOptions, select_options(LaunchOptions, given))
-    options = select_options(SubmitOptions, given)
-    if launch["inline"]:
-        from jobrunner.launch.inline import run_in_process
-
-        settings = resolve_settings(launch["settings"])
-        request = make_request(job, **options)
-        status = run_in_process(job, request, settings, select_options(LaunchOptions, given))
-        return result_for_python(status, "", is_resumable=False)
-    if launch["cluster"] is not None:
-        if launch["ray"]:
-            raise SpecError("ray: given together with cluster, allowed: one of them")
-        with Client.from_dir(launch["cluster"], settings=launch["settings"]) as client:
-            return client.submit(job, **options).wait()
+    from jobrunner.client.client import Client
+    from jobrunner.client.handle import result_for_python
     from jobrunner.client.notebook import notebook_progress
+    from jobrunner.spec.load import resolve_settings
+    from jobrunner.submission.prepare import make_request
+
+    check_names(RunOptions, given)
+    connect = None
+    if (directory := given.get("cluster")) is not None:
+        connect = partial(Client.from_dir, directory, settings=given.get("settings"))
+    launch = Launch(
+        options=select_options(LaunchOptions, given),
+        load_settings=partial(resolve_settings, given.get("settings")),
+        connect=connect,
+        load_job=lambda: (job, make_request(job, **select_options(SubmitOptions, given))),
+        forks_tasks=partial(_needs_own_hash_seed, job),
+    )
+    outcome = run_job(launch, lambda started: nullcontext(notebook_progress()))
+    return result_for_python(outcome.status, outcome.cluster_options, is_resumable=outcome.is_resumable)
+
+
+def follow_on_cluster(
+    handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
+) -> Outcome:
+    """Wait for a job on a running cluster. After Ctrl-C, or Unavailable for a timeout, the job goes on."""
+    from jobrunner.protocol.client import limit_note_of
+
+    job = f"{handle.id} {cluster_options}".strip()
+    try:
+        status = wait_for_end(handle, on_status, timeout_s)
+    except TimeoutError as error:
+        raise Unavailable(f"{error}; it is still running: wait again, or `jobrunner kill {job}`") from error
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(
+            f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
+        ) from None
+    return Outcome(status, cluster_options=cluster_options, is_resumable=not limit_note_of(status))
+
+
+def _check_combination(launch: Launch) -> None:
+    given = {name for name, value in launch.options.items() if value}
+    if launch.connect is not None:
+        given.add("cluster")
+    for name, excluded in _EXCLUDED.items():
+        for other in excluded:
+            if name in given and other in given:
+                raise SpecError(f"{name}: given together with {other}, allowed: one of them")
+
+
+def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:
+    from jobrunner.formats.registry import output_format
+    from jobrunner.submission.prepare import submit
+
+    job, request = launch.load_job()
+    handle = submit(client, job, request)
+    with progress(Started(job, request, client.slots)) as on_status:
+        outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
+    return msgspec.structs.replace(outcome, output_format=output_format(job.output_format))
+
+
+def _run_inline(launch: Launch, progress: Progress) -> Outcome:
+    from jobrunner.formats.registry import output_format
+    from jobrunner.launch.inline import run_in_process
+    from jobrunner.protocol.host import default_slots
+
+    settings = launch.load_settings()
+    job, request = launch.load_job()
+    slots = default_slots(settings, slots=launch.options.get("slots"))
+    with _signals_as_interrupts(launch), progress(Started(job, request, lambda: slots)):
+        status = run_in_process(job, request, settings, slots=slots)
+    return Outcome(status, output_format=output_format(job.output_format))
+
+
+def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
+    from jobrunner.launch.own_cluster import prepare_on_ray, run_built
+
+    settings = launch.load_settings()
+    job, request = launch.load_job()
+    with _signals_as_interrupts(launch), ExitStack() as stack:
+        cluster, built = prepare_on_ray(stack, job, request, settings, launch.options)
+        with progress(Started(job, request, lambda: cluster.slots, cluster)) as on_status:
+            return run_built(cluster, built, on_status)
+
+
+def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:
     from jobrunner.cluster.embedded import prefork_embedded
 
-    if launch["ray"]:
-        settings = resolve_settings(launch["settings"])
-        request = make_request(job, **options)
-        with prepare_on_ray(job, request, settings, select_options(LaunchOptions, given)) as (on_ray, built):
-            end = run_embedded(on_ray, built, notebook_progress())
-        return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
     with exclusive():  # The workers inherit the working directory.
-        launcher = prefork_embedded(forks_tasks=_needs_own_hash_seed(job))
+        launcher = prefork_embedded(forks_tasks=launch.forks_tasks())
+    workers = options["workers"]
     try:
-        settings = resolve_settings(launch["settings"])
-        request = make_request(job, **options)
+        from jobrunner.protocol.host import default_slots
+
+        settings = launch.load_settings()
+        slots = default_slots(settings, workers=workers, slots=options["slots"])
     except BaseException:
         launcher.discard()
         raise
-    workers = launch["workers"]
-    slots = default_slots(settings, workers=workers, slots=launch["slots"])
-    with launcher.start(settings, masters=launch["masters"], workers=workers, slots=slots) as cluster:
+    with (
+        _signals_as_interrupts(launch),
+        launcher.start(settings, masters=options["masters"], workers=workers, slots=slots) as cluster,
+    ):
+        job, request = launch.load_job()
+        from jobrunner.launch.own_cluster import prepare_embedded, run_built
+
         built = prepare_embedded(cluster, job, request, settings, workers=workers, slots=slots)
-        end = run_embedded(cluster, built, notebook_progress())
-    return result_for_python(end.status, f"--dir {end.kept}", is_resumable=end.is_resumable)
+        with progress(Started(job, request, lambda: slots * workers, cluster)) as on_status:
+            return run_built(cluster, built, on_status)
 
 
-def _needs_own_hash_seed(job: JobDefinition) -> bool:
+def _needs_own_hash_seed(job: "JobDefinition") -> bool:
     """Return whether tasks must be forks of this program, because they may compare their `hash()` with its values.
 
     Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.
@@ -112,198 +198,24 @@ def _needs_own_hash_seed(job: JobDefinition) -> bool:
     return not has_hash_seed() and calls_hash(job)
 
 
-def prepare_embedded(
-    cluster: "EmbeddedCluster", job: JobDefinition, request: JobRequest, settings: Settings, *, workers: int, slots: int
-) -> "BuiltJob":
-    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError."""
-    from jobrunner.submission.leftovers import clean_up_leftovers
+@contextmanager
+def _signals_as_interrupts(launch: Launch) -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, if the launch asks for it, so that the job stops with the command.
 
-    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
-    kept = partial(_cached_work, settings)
-    built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
-    check_fits(built, settings, workers=workers, slots=slots)
-    cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
-    cluster.wait_for_masters()
-    return built
-
-
-@contextlib.contextmanager
-def prepare_on_ray(
-    job: JobDefinition, request: JobRequest, settings: Settings, given: LaunchOptions
-) -> Iterator[tuple["RayJobCluster", "BuiltJob"]]:
-    """Plan a job and start a cluster for it on Ray, which stops at the end of the block.
-
-    Sizes that are neither `given` nor changed in the settings fit Ray's free CPUs. Raises SpecError or Unavailable.
+    Signals that are already ignored, for example under `nohup`, stay ignored.
     """
-    from jobrunner.cluster.ray.job import RayRequest, start_job_cluster
-    from jobrunner.submission.leftovers import clean_up_leftovers
-
-    launch = resolve_options(LaunchOptions, given)
-    section = settings.cluster
-    workers = given.get("workers") or (section.workers if section.workers != ClusterSection().workers else None)
-    section = msgspec.structs.replace(section, masters=given.get("masters") or section.masters)
-    wanted = RayRequest(
-        launch["ray"] if isinstance(launch["ray"], str) else "",
-        msgspec.structs.replace(settings, cluster=section),
-        workers,
-        launch["slots"] or settings.worker.slots or None,
-    )
-    with contextlib.ExitStack() as stack:
-
-        @cache  # Lazy, so that most invalid jobs are refused before Ray is touched.
-        def cluster() -> "RayJobCluster":
-            return stack.enter_context(start_job_cluster(wanted))
-
-        clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
-        built = prepare(job, request, settings, slots=lambda: cluster().slots)
-        cluster().begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
-        yield cluster(), built
-
-
-def _cached_work(settings: Settings, user: str, output: str) -> "KeptWork":
-    """Return the finished work of this user's embedded runs, including those that were killed."""
-    from jobrunner.cluster.run_directory import save_killed_runs
-    from jobrunner.resume.retention import cache_store, expire
-    from jobrunner.resume.submitter.resumption import KeptWork
-
-    save_killed_runs(settings.resume)
-    expire(cache_store().url, settings.resume)
-    return KeptWork([cache_store()])
-
-
-def check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
-    """Raise SpecError if the per-task resource request fits no worker of the embedded cluster."""
-    resources = built.submit.resources
-    if resources == ResourceRequest():
+    if not launch.handles_signals:
+        yield
         return
-    from jobrunner.master.state.resources import describe_workers, fits_any
-    from jobrunner.worker.resources import worker_capacity
 
-    sizes = [worker_capacity(settings, slots=slots, number=number, workers=workers)[0] for number in range(workers)]
-    shapes = [(slots, size) for size in sizes]
-    if not fits_any(resources, shapes):
-        raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        raise KeyboardInterrupt(f"interrupted by {signal.Signals(number).name}")
 
-
-def run_embedded(
-    cluster: "JobCluster", built: "BuiltJob", on_status: Callable[[JobStatus], None] | None = None
-) -> EmbeddedEnd:
-    """Run the job to completion on a dedicated cluster, keeping the cluster directory unless the job commits.
-
-    On KeyboardInterrupt, kill the job, wait for its cleanup and re-raise. If the job had already committed, the
-    exception's message reports that.
-    """
+    handled = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, interrupt) for number in handled}
     try:
-        settings = cluster.settings
-        with Client(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings) as client:
-            handle, crash_loops = send(client, built), list[str]()
-
-            def abort(reason: str) -> None:
-                crash_loops.append(reason)
-                if cluster.is_deleted:
-                    client.close()  # Abort the wait for the job: no master will respond.
-                    return
-                with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
-                    handle.kill(reason)
-
-            cluster.on_crash_loop(abort)
-            status = _follow(handle, on_status, has_workers=lambda: not crash_loops)
-            if settings.notify:
-                _wait_for_notifications(handle)
-        if status.state is JobState.COMMITTED:
-            if built.plan.resume is not None:
-                cluster.job_committed(built.plan.resume.lineage)
-            return EmbeddedEnd(status, None)
-        if cluster.is_deleted:
-            raise Unavailable(f"job {status.id} is {status.state}")
-        cluster.keep()
-        return EmbeddedEnd(status, cluster.directory, _is_resumable(cluster, built))
-    except KeyboardInterrupt as interrupt:
-        if _is_resumable(cluster, built) and _TOO_LATE not in str(interrupt):
-            add_resume_note(interrupt, built.submit.command)
-        raise
-    except (JobrunnerError, CancelledError) as error:
-        if cluster.is_deleted:
-            message = f"{cluster.directory} was deleted while in use by this run's cluster: run the job again"
-            raise Unavailable(message) from error
-        cluster.keep()
-        error.add_note(f"the logs of masters and workers are kept in {cluster.directory}")
-        raise
-
-
-def _is_resumable(cluster: "JobCluster", built: "BuiltJob") -> bool:
-    keeps = built.submit.keeps
-    return keeps is Keeping.CHECKPOINT or (keeps is Keeping.WORKERS and cluster.keeps_finished_work)
-
-
-def _follow(
-    handle: JobHandle, on_status: Callable[[JobStatus], None] | None, has_workers: Callable[[], bool]
-) -> JobStatus:
-    """Wait for the job to finish, and for its cleanup if `has_workers()`, since cleanup runs on a worker."""
-    try:
-        for status in _statuses(handle, watched=on_status is not None):
-            if on_status:
-                on_status(status)
-        return (_wait_for_clean_up(handle) if has_workers() else None) or status
-    except SystemExit:  # Ray's handler for SIGTERM raises this.
-        handle.kill("interrupted")
-        _wait_for_clean_up(handle)
-        raise
-    except KeyboardInterrupt as interrupt:
-        handle.kill("interrupted")
-        end = _wait_for_clean_up(handle)
-        if end is None or end.state is not JobState.COMMITTED:
-            raise
-        reason = "interrupted"
-        if interrupt.args:
-            reason = interrupt.args[0]
-        raise KeyboardInterrupt(
-            f"{reason}, {_TOO_LATE}: job {end.id} is committed, its output is {end.output}"
-        ) from None
-
-
-def _wait_for_notifications(handle: JobHandle) -> None:
-    """Wait briefly for the masters to deliver the job's notifications, since they exit with this run."""
-    started = time.monotonic()
-    has_warned = False
-    while pending := handle.status().undelivered:
-        waited_s = time.monotonic() - started
-        names = " and ".join(pending)
-        if waited_s > _NOTIFICATIONS_S:
-            logger.warning("job %s: could not notify %s", handle.id, names)
-            return
-        if waited_s > 1 and not has_warned:
-            has_warned = True
-            logger.warning("job %s: finished; waiting up to %g s to notify %s", handle.id, _NOTIFICATIONS_S, names)
-        time.sleep(_POLL_S)
-
-
-def _statuses(handle: JobHandle, *, watched: bool) -> Iterator[JobStatus]:
-    if watched:
-        yield from handle.watch()
-    else:
-        yield handle.ended()
-
-
-def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
-    try:
-        status = handle.ended(_CLEAN_UP_S, cleanup=True)
-    except TimeoutError:
-        logger.warning("job %s: cleanup did not finish within %g s", handle.id, _CLEAN_UP_S)
-        return None
-    assert status.state in ENDED
-    if status.lock is not None:
-        _wait_for_release(handle)
-    return status
-
-
-def _wait_for_release(handle: JobHandle) -> None:
-    """Wait briefly for the masters to release the job's external lock, since they exit with this run."""
-    started = time.monotonic()
-    while (lock := handle.status().lock) is not None:
-        if time.monotonic() - started > _CLEAN_UP_S:
-            logger.warning(
-                "job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.lock_service
-            )
-            return
-        time.sleep(_POLL_S)
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+        sys.stdout.flush()

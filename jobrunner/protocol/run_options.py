@@ -365,6 +365,8 @@ def flag_of(name: str, option: Option) -> str:
 def check_names(group: Any, given: Mapping[str, object]) -> None:
     """Raise TypeError, as for keyword arguments, if an option is unknown or a required one is missing."""
     for name in given:
+        if name not in declared(group) and name in declared(TaskOptions):
+            raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
         if name not in declared(group):
             from jobrunner.spec.setting_keys import nearest
 

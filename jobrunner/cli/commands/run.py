@@ -1,13 +1,11 @@
 """The `run`, `submit` and `wait` commands."""
 
 import os
-import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, redirect_stdout
+from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from functools import partial
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -27,20 +25,17 @@ from jobrunner.cli.options import (
     takes_job,
 )
 from jobrunner.cli.output.stdio import users_own_output
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import is_table, output_format
-from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, resolve_options, select_options
-from jobrunner.spec.settings import Settings
+from jobrunner.errors import JobrunnerError, SpecError
+from jobrunner.formats.registry import is_table
+from jobrunner.launch.progress import OnStatus, Outcome, Progress, Started
+from jobrunner.launch.run import Launch, follow_on_cluster, run_job
+from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
 from jobrunner.system.gc_pause import gc_paused
 from jobrunner.system.hash_seed import has_hash_seed
 
 if TYPE_CHECKING:
     from jobrunner.api.job import Job
-    from jobrunner.client.handle import JobHandle
     from jobrunner.cluster.job_cluster import JobCluster
-    from jobrunner.launch.run import EmbeddedEnd
-    from jobrunner.planner.build import BuiltJob
     from jobrunner.protocol.client import JobStatus
     from jobrunner.submission.prepare import JobRequest
 
@@ -79,34 +74,31 @@ def run(
       jobrunner run train.py samples/ --output models --memory 8GiB --gpus 1
     """
     where = ClusterOptions(cluster, directory, token_file, connect_timeout)
-    sets = sets or []
-    load_settings = partial(settings_of, where, config=config, sets=sets)
-    is_inline = bool(arguments.options.get("inline"))
-    has_cluster = bool(cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not is_inline))
-    launch = select_options(LaunchOptions, arguments.options)
-    prints = "output" not in arguments.options
+    options = select_options(LaunchOptions, arguments.options)
     if ray_address:
-        launch["ray"] = ray_address
-    ray = bool(launch.get("ray"))
-    if is_inline and (has_cluster or ray):
-        raise SpecError("--inline: given with --cluster, --dir or --ray, allowed: one of them")
+        options["ray"] = ray_address
+    connect = None
+    chooses_other = options.get("inline") or options.get("ray")  # An option overrides the environment.
+    if cluster or directory or (os.environ.get("JOBRUNNER_CLUSTER") and not chooses_other):
+        connect = partial(open_client, where, config=config, sets=sets or [])
+    prints = "output" not in arguments.options
     if prints:
-        _check_prints(as_json=as_json, has_cluster=has_cluster or ray)
-    if ray:
-        if cluster or directory:
-            raise SpecError("--ray: given with --cluster or --dir, allowed: one of them")
-        _run_on_ray(arguments, launch, load_settings, as_json=as_json)
-    elif has_cluster:
-        if launch:
-            raise SpecError("--masters, --workers, --slots: given with a running cluster, allowed: only without one")
-        _run_on_cluster(arguments, where, config=config, sets=sets, as_json=as_json)
-    else:
-        from jobrunner.cluster.run_directory import temporary_output
+        _check_prints(as_json=as_json, is_remote=bool(connect or options.get("ray")))
+    progress: Progress = _shown_progress
+    if options.get("inline"):
+        progress = partial(_inline_output, is_piped=as_json or (prints and not sys.stdout.isatty()))
 
-        with temporary_output() if prints else nullcontext(arguments.options["output"]) as url:
-            arguments = msgspec.structs.replace(arguments, options=arguments.options | {"output": url})
-            run_here = _run_inline if is_inline else _run_embedded
-            run_here(arguments, launch, load_settings, as_json=as_json, prints=prints)
+    with _output_of(arguments) as output:
+        launch = Launch(
+            options=options,
+            load_settings=partial(settings_of, where, config=config, sets=sets or []),
+            connect=connect,
+            load_job=partial(_load, arguments, output=output, prints=prints),
+            forks_tasks=has_hash_seed,
+            handles_signals=True,
+        )
+        outcome = run_job(launch, progress)
+        _conclude(outcome, as_json=as_json, prints=prints, shows_counters=arguments.is_foreign)
 
 
 @takes_cluster
@@ -136,7 +128,7 @@ def submit(
         output = arguments.options["output"]
         if require_shared_output and not client.is_shared(output):
             raise SpecError(f"output: the workers see different storage at {output}; run `jobrunner doctor` on it")
-        job, request = _load(arguments)
+        job, request = _load(arguments, output=output)
         print(submission.submit(client, job, request).id)
 
 
@@ -159,151 +151,42 @@ def wait(
     """
     if timeout is not None and timeout < 0:
         raise SpecError(f"--timeout: found {timeout:g}, allowed: seconds, at least 0")
+    from jobrunner.cli.output.display import make_display
+
     with open_client(where) as client:
-        _follow(client.job(client.find_job(job)), where, timeout=timeout, as_json=as_json)
+        handle = client.job(client.find_job(job))
+        options = client.connection.options
+        with make_display() as display:
+            outcome = follow_on_cluster(handle, display.show, cluster_options=options, timeout_s=timeout)
+    _conclude(outcome, as_json=as_json)
 
 
-def _check_prints(*, as_json: bool, has_cluster: bool) -> None:
+# --- the job ----------------------------------------------------------------------------------------------------------
+
+
+def _check_prints(*, as_json: bool, is_remote: bool) -> None:
     """Raise SpecError if the result cannot be printed."""
-    if as_json or has_cluster:
-        when = "on a running cluster, or on Ray"
-        if as_json:
-            when = "with --json"
+    if as_json or is_remote:
+        when = "with --json" if as_json else "on a running cluster, or on Ray"
         raise SpecError(f"--output: found none, allowed {when}: the URL of a directory to create")
 
 
-def _run_embedded(
-    arguments: JobArguments,
-    launch: LaunchOptions,
-    load_settings: Callable[[], Settings],
-    *,
-    as_json: bool,
-    prints: bool,
-) -> None:
-    """Run the job on an embedded cluster. If `prints` is true, print the result instead of its path."""
-    from jobrunner.cluster.embedded import prefork_embedded
+def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
+    """Return a context with the output that was given, or else with a temporary one."""
+    if "output" in arguments.options:
+        return nullcontext(arguments.options["output"])
+    from jobrunner.cluster.run_directory import temporary_output
 
-    launch = resolve_options(LaunchOptions, launch)
-    launcher = prefork_embedded(forks_tasks=has_hash_seed())  # Fork before there is user code, a loop or a thread.
-    try:
-        from jobrunner.protocol.host import default_slots
-
-        settings = load_settings()
-        slots = default_slots(settings, workers=launch["workers"], slots=launch["slots"])
-    except BaseException:
-        launcher.discard()
-        raise
-    with (
-        _signals_as_interrupts(),
-        launcher.start(settings, masters=launch["masters"], workers=launch["workers"], slots=slots) as cluster,
-    ):
-        with gc_paused():  # These imports and the user's overlap with the startup of the masters.
-            from jobrunner.launch.run import prepare_embedded
-
-        job, request = _load(arguments, prints=prints)
-        request = msgspec.structs.replace(request, is_printed=prints)
-        built = prepare_embedded(cluster, job, request, settings, workers=launch["workers"], slots=slots)
-        usable = _usable_slots(job, request, lambda: slots * launch["workers"])
-        end = _run_built(cluster, built, usable, output="stdout" if prints else "")
-    _conclude(
-        end.status,
-        as_json=as_json,
-        end=end,
-        file_format=built.plan.output.format,
-        prints=prints,
-        shows_counters=arguments.is_foreign,
-    )
+    return temporary_output()
 
 
-def _run_inline(
-    arguments: JobArguments,
-    launch: LaunchOptions,
-    load_settings: Callable[[], Settings],
-    *,
-    as_json: bool,
-    prints: bool,
-) -> None:
-    """Run the job in this process. What its functions and a debugger print stays out of a result that is piped."""
-    from jobrunner.launch.inline import run_in_process
-
-    settings = load_settings()
-    job, request = _load(arguments)
-    is_piped = as_json or (prints and not sys.stdout.isatty())
-    with _signals_as_interrupts(), redirect_stdout(sys.stderr) if is_piped else nullcontext(), users_own_output():
-        status = run_in_process(job, msgspec.structs.replace(request, is_printed=prints), settings, launch)
-    _conclude(status, as_json=as_json, file_format=output_format(job.output_format), prints=prints)
-
-
-def _run_on_ray(
-    arguments: JobArguments, launch: LaunchOptions, load_settings: Callable[[], Settings], *, as_json: bool
-) -> None:
-    from jobrunner.launch.run import prepare_on_ray
-
-    settings = load_settings()
-    job, request = _load(arguments)
-    with _signals_as_interrupts(), prepare_on_ray(job, request, settings, launch) as (cluster, built):
-        end = _run_built(cluster, built, _usable_slots(job, request, lambda: cluster.slots))
-    _conclude(end.status, as_json=as_json, end=end, shows_counters=arguments.is_foreign)
-
-
-def _usable_slots(job: "Job", request: "JobRequest", slots: Callable[[], int]) -> Callable[[], int]:
-    """Return a function for the number of slots that --mappers could fill. That is 0 if the job already tries to."""
-    from jobrunner.graph.workloads import workloads_of
-
-    return lambda: 0 if request.options["mappers"] or all(one.fills_slots for one in workloads_of(job)) else slots()
-
-
-def _run_built(cluster: "JobCluster", built: "BuiltJob", slots: Callable[[], int], output: str = "") -> "EmbeddedEnd":
-    """Run the job on a job cluster, showing its progress and anything its functions print.
-
-    If given, `output` is displayed instead of the output path.
-    """
-    from jobrunner.cli.output.display import IdleSlotsHint, UserOutput, make_display
-    from jobrunner.launch.run import run_embedded
-    from jobrunner.rpc.tls import certificates_of
-    from jobrunner.web.access.run_link import run_link
-
-    with make_display() as display, IdleSlotsHint(slots, display.write) as hint:
-        printed = UserOutput(cluster.directory, display.write)
-        if certificates_of(cluster.settings.cluster) is None:  # Browsers have no client certificate.
-            display.write(f"web UI: {run_link(cluster.addresses[0], cluster.token, 0)}")
-
-        def show(status: "JobStatus") -> None:
-            display.show(msgspec.structs.replace(status, output=output or status.output))
-            hint.update(status)
-            printed.poll()
-
-        try:
-            return run_embedded(cluster, built, show)
-        finally:
-            printed.poll(last=True)
-
-
-def _run_on_cluster(
-    arguments: JobArguments, where: ClusterOptions, *, config: Path | None, sets: list[str], as_json: bool
-) -> None:
-    from jobrunner.submission import prepare as submission
-
-    with open_client(where, config=config, sets=sets) as client:
-        job, request = _load(arguments)
-        file_format = output_format(job.output_format)
-        handle = submission.submit(client, job, request)
-        slots = _usable_slots(job, request, client.slots)
-        _follow(
-            handle,
-            where,
-            timeout=None,
-            as_json=as_json,
-            file_format=file_format,
-            slots=slots,
-            shows_counters=arguments.is_foreign,
-        )
-
-
-def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRequest]":
-    from jobrunner.cli.target import load_target
-    from jobrunner.protocol.secret_masking import mask_command
-    from jobrunner.submission.prepare import make_request
+def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "tuple[Job, JobRequest]":
+    """Import the job and validate its options. If it `prints` its result, `output` is temporary."""
+    with gc_paused():
+        import jobrunner.client.client  # noqa: F401 - with it come most of the modules that a run needs
+        from jobrunner.cli.target import load_target
+        from jobrunner.protocol.secret_masking import mask_command
+        from jobrunner.submission.prepare import make_request
 
     if isinstance(arguments.target, str):
         target = load_target(arguments.target)
@@ -312,8 +195,9 @@ def _load(arguments: JobArguments, *, prints: bool = False) -> "tuple[Job, JobRe
     job = _with_overrides(target.job, arguments.overrides)
     if prints and is_table(job.output_format):
         job = _with_overrides(job, {"output_format": "jsonl"})
-    options = select_options(SubmitOptions, {"name": target.name} | arguments.options)
-    return job, make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)
+    options = select_options(SubmitOptions, {"name": target.name, **arguments.options, "output": output})
+    request = make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)
+    return job, msgspec.structs.replace(request, is_printed=prints)
 
 
 def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
@@ -321,72 +205,82 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
         return job
     from dataclasses import replace
 
-    extended: dict[str, Any] = {
-        name: [*getattr(job, name), *value] for name, value in overrides.items() if isinstance(value, list)
-    }
-    return replace(job, **overrides | extended)
+    changes = dict(overrides)
+    for name, value in overrides.items():
+        if isinstance(value, list):  # Such as --file, which adds to the job's own files.
+            changes[name] = [*getattr(job, name), *value]
+    return replace(job, **changes)
 
 
-def _follow(
-    handle: "JobHandle",
-    where: ClusterOptions,
-    *,
-    timeout: float | None,
-    as_json: bool,
-    file_format: OutputFormat | None = None,
-    slots: Callable[[], int] = lambda: 0,
-    shows_counters: bool = False,
-) -> None:
-    from jobrunner.cli.output.display import IdleSlotsHint, make_display
-
-    job = f"{handle.id}{where.arguments()}"
-
-    try:
-        with make_display() as display, IdleSlotsHint(slots, display.write) as hint:
-            for status in handle.watch(timeout):
-                display.show(status)
-                hint.update(status)
-    except TimeoutError as error:
-        raise Unavailable(f"{error}; it is still running: wait again, or `jobrunner kill {job}`") from error
-    except KeyboardInterrupt:
-        raise KeyboardInterrupt(
-            f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
-        ) from None
-    _conclude(status, as_json=as_json, where=where, file_format=file_format, shows_counters=shows_counters)
+# --- its progress -----------------------------------------------------------------------------------------------------
 
 
-def _conclude(
-    status: "JobStatus",
-    *,
-    as_json: bool,
-    end: "EmbeddedEnd | None" = None,
-    where: ClusterOptions | None = None,
-    file_format: OutputFormat | None = None,
-    prints: bool = False,
-    shows_counters: bool = False,
-) -> None:
-    """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status.
+@contextmanager
+def _shown_progress(started: Started) -> Iterator[OnStatus]:
+    """Show the job's progress. If it has its own cluster, also show a link to it and what the functions print."""
+    from jobrunner.cli.output.display import IdleSlotsHint, UserOutput, make_display
 
-    `end` is the outcome on a job cluster; `where` identifies a long-running cluster.
-    """
+    with make_display() as display, IdleSlotsHint(partial(_usable_slots, started), display.write) as hint:
+        printed = None
+        if started.cluster is not None:
+            printed = UserOutput(started.cluster.directory, display.write)
+            _show_link(started.cluster, display.write)
+
+        def show(status: "JobStatus") -> None:
+            hint.update(status)
+            if started.request.is_printed:
+                status = msgspec.structs.replace(status, output="stdout")
+            display.show(status)
+            if printed is not None:
+                printed.poll()
+
+        try:
+            yield show
+        finally:
+            if printed is not None:
+                printed.poll(last=True)
+
+
+def _show_link(cluster: "JobCluster", write: Callable[[str], None]) -> None:
+    from jobrunner.rpc.tls import certificates_of
+    from jobrunner.web.access.run_link import run_link
+
+    if certificates_of(cluster.settings.cluster) is None:  # Browsers have no client certificate.
+        write(f"web UI: {run_link(cluster.addresses[0], cluster.token, 0)}")
+
+
+def _usable_slots(started: Started) -> int:
+    """Return the number of slots that --mappers could fill. That is 0 if the job already tries to."""
+    from jobrunner.graph.workloads import workloads_of
+
+    if started.request.options["mappers"] or all(workload.fills_slots for workload in workloads_of(started.job)):
+        return 0
+    return started.slots()
+
+
+@contextmanager
+def _inline_output(started: Started, *, is_piped: bool) -> Iterator[None]:
+    """Leave the terminal to the job's functions and a debugger. What they print stays out of a result that is piped."""
+    stdout = sys.stderr if is_piped else sys.stdout
+    with redirect_stdout(stdout), users_own_output():
+        yield
+
+
+# --- its outcome ------------------------------------------------------------------------------------------------------
+
+
+def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_counters: bool = False) -> None:
+    """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status."""
     from jobrunner.cli.output.display import print_result, reading_hint
-    from jobrunner.cli.output.present import end_line, position_note, to_json
+    from jobrunner.cli.output.present import end_line, to_json
     from jobrunner.cli.output.stdio import print_outcome
-    from jobrunner.client.handle import (
-        add_resume_note,
-        failure_notes,
-        job_warnings,
-        ran_user_code,
-        result_of,
-        reuse_report,
-    )
-    from jobrunner.errors import JobrunnerError
+    from jobrunner.client.handle import job_warnings, result_of, reuse_report
     from jobrunner.functions.context import is_built_in
     from jobrunner.protocol.client import limit_note_of
     from jobrunner.protocol.views import job_view
     from jobrunner.spec.file_counts import closing_lines
 
-    kept = end.kept if end else None
+    status = outcome.status
     for line in reuse_report(status):
         print(f"resume: {line}", file=sys.stderr)
     if as_json:
@@ -394,53 +288,39 @@ def _conclude(
     try:
         result_of(status)
     except JobrunnerError as error:
-        if status.error and status.error.input:
-            error.add_note(position_note(status.error.input))
-        for note in failure_notes(status):
-            error.add_note(note)
-        if status.error and ran_user_code(status, status.error.attempt or ""):
-            if kept:
-                options = ClusterOptions(directory=kept)
-            else:
-                options = where or ClusterOptions()
-            error.add_note(f"to replay it locally: jobrunner replay {status.error.attempt}{options.arguments()}")
-        if end.is_resumable if end else where is not None and not limit_note_of(status):
-            add_resume_note(error, status.command)
-        if kept:
-            error.add_note(f"the logs of masters and workers are kept in {kept}")
+        _explain(error, outcome)
         raise
     for line in (*closing_lines(status.counters, output_stays=not prints), *job_warnings(status)):
         print(f"jobrunner: {line}", file=sys.stderr)
-    for name, count in sorted(status.counters.items()) if shows_counters else ():
-        if not is_built_in(name):
+    for name, count in sorted(status.counters.items()):
+        if shows_counters and not is_built_in(name):
             print(f"jobrunner: counter {name} = {count}", file=sys.stderr)
     if prints:
-        assert file_format is not None
-        print_result(status.output, file_format)
+        assert outcome.output_format is not None
+        print_result(status.output, outcome.output_format)
     elif not as_json:
         print_outcome(end_line(status))
-        if hint := reading_hint(status.output, file_format) if file_format else "":
+        if outcome.output_format and (hint := reading_hint(status.output, outcome.output_format)):
             print(f"jobrunner: to read it: {hint}", file=sys.stderr)
     if note := limit_note_of(status):
         sys.stdout.flush()
         print(f"jobrunner: this was a trial, {note} (--limit)", file=sys.stderr)
 
 
-@contextmanager
-def _signals_as_interrupts() -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the job cluster stops with the command.
+def _explain(error: JobrunnerError, outcome: Outcome) -> None:
+    """Note on the error of a job where it failed, and how to replay and resume it."""
+    from jobrunner.cli.output.present import position_note
+    from jobrunner.client.handle import add_resume_note, failure_notes, ran_user_code
 
-    Signals that are already ignored, for example under `nohup`, stay ignored.
-    """
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        raise KeyboardInterrupt(f"interrupted by {signal.Signals(number).name}")
-
-    handled = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, interrupt) for number in handled}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        sys.stdout.flush()
+    status = outcome.status
+    if status.error and status.error.input:
+        error.add_note(position_note(status.error.input))
+    for note in failure_notes(status):
+        error.add_note(note)
+    if status.error and ran_user_code(status, status.error.attempt or ""):
+        command = f"jobrunner replay {status.error.attempt} {outcome.cluster_options}"
+        error.add_note(f"to replay it locally: {command.strip()}")
+    if outcome.is_resumable:
+        add_resume_note(error, status.command)
+    if outcome.kept:
+        error.add_note(f"the logs of masters and workers are kept in {outcome.kept}")

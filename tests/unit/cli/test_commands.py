@@ -177,7 +177,10 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
         (["submit", "wordcount.py", "--output", "out"], "input: found none"),
         (["submit", "wordcount.py", "no1", "no2", "--output", "out"], "no1"),
         (["submit", "wordcount.py", "in.txt", "--output", "in.txt"], "in.txt"),
-        (["run", "wordcount.py", "in.txt", "--output", "out", "--masters", "3"], "only without one"),
+        (
+            ["run", "wordcount.py", "in.txt", "--output", "out", "--masters", "3"],
+            "together with masters",
+        ),
         (["cluster", "up", "--ray", "nowhere"], "--ray: "),  # Invalid address, or Ray is not installed.
         (["cluster", "up", "--slots", "0"], "--slots: found 0"),
         (["cluster", "down", "--dir", "none"], "no cluster directory 'none'"),

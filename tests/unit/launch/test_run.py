@@ -1,6 +1,7 @@
-"""Lifecycle of the embedded cluster and its directory for each job outcome."""
+"""The lifecycle of the embedded cluster for each job outcome, and the agreement of Python and the command line."""
 
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -9,13 +10,19 @@ from typing import Any
 import pytest
 
 from jobrunner import Client, Job, Sum
+from jobrunner.cli.commands import run as command
+from jobrunner.client.handle import JobHandle
+from jobrunner.cluster.run_directory import record_job
 from jobrunner.errors import JobKilled, SpecError, TaskError, Unavailable
-from jobrunner.launch import run as module
+from jobrunner.ids import job_id_from_number
+from jobrunner.launch import own_cluster as module
+from jobrunner.launch.progress import Outcome
 from jobrunner.planner.build import BuiltJob
 from jobrunner.protocol.client import JobState, JobStatus, KillJob
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request, prepare
-from tests.support.cli_fakes import FakeMasters
+from tests.support import commit_fixtures
+from tests.support.cli_fakes import WORDCOUNT, FakeMasters, invoke
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -99,9 +106,9 @@ def built(tmp_path: Path) -> BuiltJob:
     return prepare(JOB, request, Settings(), slots=lambda: 2)
 
 
-def run(preforked: FakePreforked, built: BuiltJob, **more: Any) -> module.EmbeddedEnd:
+def run(preforked: FakePreforked, built: BuiltJob, **more: Any) -> Outcome:
     with preforked.start(Settings(), masters=3, workers=1, slots=2) as cluster:
-        return module.run_embedded(cluster, built, **more)
+        return module.run_built(cluster, built, **more)
 
 
 def test_committed_job_leaves_nothing_behind(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:
@@ -163,8 +170,6 @@ def test_interrupt_after_commit_waits_for_cleanup_and_reports_commit(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the staging files would be leaked, and the user would not know that the output exists."""
-    from jobrunner.client.handle import JobHandle
-
     ended, asked = JobHandle.ended, []
 
     def interrupted_once(self: JobHandle, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
@@ -225,7 +230,6 @@ def test_interrupt_during_kill_still_stops_cluster(
     masters: FakeMasters, preforked: FakePreforked, built: BuiltJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A second Ctrl-C must exit promptly."""
-    from jobrunner.client.handle import JobHandle
 
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
@@ -235,3 +239,88 @@ def test_interrupt_during_kill_still_stops_cluster(
     with pytest.raises(KeyboardInterrupt):
         run(preforked, built, on_status=interrupt)
     assert preforked.cluster.stopped == 1
+
+
+# --- Python and the command line --------------------------------------------------------------------------------------
+
+PLACES: dict[str, dict[str, Any]] = {"embedded": {}, "inline": {"inline": True}, "cluster": {"cluster": "here"}}
+
+
+@pytest.fixture(params=["python", "command"])
+def launch(
+    request: pytest.FixtureRequest,
+    masters: FakeMasters,
+    preforked: FakePreforked,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Callable[..., str]:
+    """A function that runs a job through one front end, and returns its error message if `status` expects one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Client, "from_dir", lambda *_, **__: Client.over(masters))
+    monkeypatch.setattr(command, "open_client", lambda *_, **__: Client.over(masters))
+    monkeypatch.setattr(command, "_show_link", lambda *_: None)
+    Path("in.txt").write_text("a\n")
+    Path("wordcount.py").write_text(WORDCOUNT)
+    Path("data").mkdir()
+
+    def from_python(status: int = 0, **options: Any) -> str:
+        if not status:
+            JOB.run(input="in.txt", output="data/out", **options)
+            return ""
+        with pytest.raises({2: SpecError, 130: KeyboardInterrupt}[status]) as caught:
+            JOB.run(input="in.txt", output="data/out", **options)
+        return str(caught.value)
+
+    def from_command(status: int = 0, **options: Any) -> str:
+        flags = [f"--{name}" if value is True else f"--{name}={value}" for name, value in options.items()]
+        return invoke("run", "wordcount.py", "in.txt", "--output", "data/out", *flags, status=status)[1]
+
+    return from_python if request.param == "python" else from_command
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_leftovers_of_killed_run_are_deleted(
+    launch: Callable[..., str], place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    Path("jobrunner-run").mkdir()
+    record_job(tmp_path / "jobrunner-run", job_id_from_number(2), str(tmp_path / "data/out"), is_unique=True)
+    commit = commit_fixtures.make_commit(tmp_path / "data/out", 2)
+    commit_fixtures.prepare(commit)
+    assert Path(commit.paths.staging).exists()
+    launch(**PLACES[place])
+    assert not Path(commit.paths.staging).exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"cluster": "here", "workers": 2}, "cluster: given together with workers"),
+        ({"cluster": "here", "slots": 2}, "cluster: given together with slots"),
+        ({"cluster": "here", "ray": True}, "ray: given together with cluster"),
+        ({"cluster": "here", "inline": True}, "inline: given together with cluster"),
+        ({"inline": True, "masters": 1}, "inline: given together with masters"),
+        ({"inline": True, "resume": True}, "inline: given together with resume"),
+    ],
+)
+def test_option_without_effect_is_refused(launch: Callable[..., str], options: dict[str, Any], message: str) -> None:
+    assert message in launch(status=2, **options)
+
+
+def test_interrupt_leaves_job_on_running_cluster(
+    launch: Callable[..., str], masters: FakeMasters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(JobHandle, "ended", interrupt)
+    monkeypatch.setattr(JobHandle, "watch", interrupt)
+    message = launch(status=130, cluster="here")
+    (job,) = masters.jobs
+    assert f"still running: `jobrunner wait {job}" in message
+    assert not any(isinstance(one, KillJob) for one in masters.received)
+
+
+def test_argument_of_job_given_to_run_points_to_job() -> None:
+    with pytest.raises(TypeError, match=r"Job\(depends_on=\.\.\.\)"):
+        JOB.run(input="in", output="out", depends_on=["a"])  # type: ignore[call-arg]
