@@ -22,11 +22,12 @@ import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 
 from benchmarks import partial_partitions as partitions
 from benchmarks import tiny
-from jobrunner.spec.setting_keys import keys
+from jobrunner.spec.settings import Settings
 from jobrunner.testing.local import wait_until
 from tests.faults.linearizability.world import SETTINGS, world
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
@@ -40,7 +41,8 @@ Figures = dict[str, float]
 
 
 def distant_writes(settings: dict[str, object], data: Path | None) -> Figures:
-    defaults = {path: keys()[path].default for path in SETTINGS}  # Instead of the chaos test's frequent snapshots.
+    # Instead of the chaos test's frequent snapshots.
+    defaults = {path: attrgetter(path)(Settings()) for path in SETTINGS}
     with (
         tempfile.TemporaryDirectory(dir=data) as path,
         world(Path(path), seed="", masters=5, workers=0, settings=defaults | settings) as running,

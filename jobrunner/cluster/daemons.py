@@ -6,17 +6,19 @@ import itertools
 import logging
 import os
 import sys
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.cluster.addresses import BindAddress, master_address, worker_address
 from jobrunner.cluster.directory import (
     CLUSTER_FILE,
     ClusterDir,
     create_cluster_dir,
+    daemon_argv,
     locked,
     make_directory,
     prepare_joining,
@@ -27,9 +29,8 @@ from jobrunner.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecEr
 from jobrunner.ids import MemberId
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.secret_masking import sanitize
-from jobrunner.spec.load import override_section
+from jobrunner.spec.load import override_worker, read_settings
 from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import read_settings
 from jobrunner.system.gc_pause import gc_paused
 from jobrunner.system.hash_seed import has_hash_seed
 from jobrunner.system.own_directory import check_own_directory, run_in_own_directory
@@ -213,14 +214,21 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
                 else:
                     settings = Settings()
                 create_cluster_dir(path, settings, workers=0, slots=0)
-    environ = {name: value for name, value in os.environ.items() if name == "JOBRUNNER_CLUSTER__BIND"}
-    settings = override_section(ClusterDir.read(path).settings(), "cluster", {"bind": bind}, environ)
-    ClusterDir.read(path).check_rules(settings)  # Before a member directory is created or set aside.
+    directory = ClusterDir.read(path)
+    settings = _master_settings(directory, bind)
+    directory.check_rules(settings)  # Before a member directory is created or set aside.
     if (init or join) and not _make_member(path, master_id, settings, join=join):
         return 0
     directory = ClusterDir.read(path)
     address = master_address(directory.master(master_id), settings)
     return run_logged(lambda: serve_master_of(directory, master_id, address, handle_sigint=True))
+
+
+def _master_settings(directory: ClusterDir, bind: str | None) -> Settings:
+    """Return the cluster's settings with the address to bind. That is free text until `master_address` parses it."""
+    settings = directory.settings()
+    bind = bind or os.environ.get("JOBRUNNER_CLUSTER__BIND", settings.cluster.bind)
+    return replace(settings, cluster=replace(settings.cluster, bind=bind))
 
 
 def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) -> bool:
@@ -270,10 +278,19 @@ def _is_unused(directory: ClusterDir, master_id: int) -> bool:
     return is_unused(str(directory.path / f"master-{master_id}"), consensus_settings(directory.settings()))
 
 
-def run_worker(config: Path, number: int | None, options: Mapping[str, str | int | None]) -> int:
+class WorkerOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of `jobrunner worker` that override the settings of the same name in [worker]."""
+
+    host: str | None = None
+    port: int | None = None
+    bind: str | None = None
+    slots: int | None = None
+
+
+def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
     """Implement `jobrunner worker --config DIR/cluster.toml [--id N] [--host HOST] ...`.
 
-    If `number` is None, pick an unused worker directory. `options` are command-line overrides for [worker].
+    If `number` is None, pick an unused worker directory.
     """
     directory = ClusterDir.read(config.parent)
     if number is not None and number < 0:
@@ -287,27 +304,31 @@ def run_worker(config: Path, number: int | None, options: Mapping[str, str | int
     chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
     if status == RESTART_STATUS:
-        _restart_worker(config, chosen, options)
+        _restart_worker(directory, chosen, options)
     return status
 
 
-def _worker_settings(directory: ClusterDir, number: int | None, options: Mapping[str, str | int | None]) -> Settings:
+def _worker_settings(directory: ClusterDir, number: int | None, options: WorkerOptions) -> Settings:
     """Return the cluster's settings with command-line and environment overrides applied to [worker]."""
     settings = directory.settings()
     environ = dict(os.environ)
     if number is not None and number < len(directory.file.workers):
         # `cluster up` chose this worker's address and already wrote its environment overrides to cluster.toml.
         host, port = directory.file.workers[number].bound
-        settings = override_section(settings, "worker", {"host": host, "port": port}, {})
+        settings = replace(settings, worker=replace(settings.worker, host=host, port=port))
         environ = {}
-    return override_section(settings, "worker", options, environ)
+    settings = override_worker(settings, {"port": options.port, "slots": options.slots}, environ)
+    # Addresses are free text until `worker_address` parses them, so they need not wait for the validator.
+    worker = settings.worker
+    return replace(settings, worker=replace(worker, host=options.host or worker.host, bind=options.bind or worker.bind))
 
 
-def _restart_worker(config: Path, number: int, options: Mapping[str, str | int | None]) -> None:
+def _restart_worker(directory: ClusterDir, number: int, options: WorkerOptions) -> None:
     """Replace this process with a new worker."""
-    argv = [sys.executable, "-P", "-m", "jobrunner", "worker", "--config", str(config)]
-    for name, value in {"id": number, **options}.items():
-        argv += [f"--{name}", str(value)] if value is not None else []
+    argv = daemon_argv("worker", directory.path, number)
+    for name, value in msgspec.structs.asdict(options).items():
+        if value is not None:
+            argv += [f"--{name}", str(value)]
     os.execv(sys.executable, argv)
 
 

@@ -32,8 +32,9 @@ from jobrunner.master.config import check_new_group, check_same_rules
 from jobrunner.protocol.host import default_slots, is_loopback, ui_address
 from jobrunner.rpc.address import canonical_host, join_address, split_address
 from jobrunner.rpc.tls import certificates_of
+from jobrunner.spec.load import read_settings
 from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml, read_settings
+from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.files import write_atomically
 from jobrunner.system.ownership import other_writers
 from jobrunner.system.portable import process_alive, process_started
@@ -335,7 +336,8 @@ def create_cluster_dir(
     if not addresses:
         addresses = [join_address(host, ports.pop()) for _ in range(settings.cluster.masters)]
     masters = [
-        Daemon(n, address, _argv("master", path, n), member=uuid.uuid4().hex) for n, address in enumerate(addresses)
+        Daemon(n, address, daemon_argv("master", path, n), member=uuid.uuid4().hex)
+        for n, address in enumerate(addresses)
     ]
     file = ClusterFile.new(settings, masters, slots=slots)
     directory = ClusterDir(path, file, secrets.token_hex(32))
@@ -353,7 +355,7 @@ def create_cluster_dir(
 def add_worker(directory: ClusterDir, *, port: int) -> Daemon:
     number = len(directory.file.workers)
     host = directory.file.masters[0].address.rpartition(":")[0]
-    daemon = Daemon(number, f"{host}:{port}", _argv("worker", directory.path, number))
+    daemon = Daemon(number, f"{host}:{port}", daemon_argv("worker", directory.path, number))
     directory.file.workers.append(daemon)
     return daemon
 
@@ -362,7 +364,9 @@ def add_master_entry(directory: ClusterDir, master_id: int) -> Daemon:
     """Add an entry for a joining master to `file`, without writing it."""
     host = directory.file.masters[0].address.rpartition(":")[0]
     address = f"{host}:{free_ports(host, 1)[0]}"
-    daemon = Daemon(master_id, address, _argv("master", directory.path, master_id), member=uuid.uuid4().hex, joins=True)
+    daemon = Daemon(
+        master_id, address, daemon_argv("master", directory.path, master_id), member=uuid.uuid4().hex, joins=True
+    )
     directory.file.masters.append(daemon)
     directory.file.masters.sort(key=lambda one: one.id)
     return daemon
@@ -405,7 +409,8 @@ def make_directory(directory: ClusterDir, daemon: Daemon) -> None:
     directory.write()
 
 
-def _argv(role: str, path: Path, number: int) -> list[str]:
+def daemon_argv(role: str, path: Path, number: int) -> list[str]:
+    """Return the command line of a master or worker of the cluster directory `path`."""
     config = str(path.absolute() / SETTINGS_FILE)
     return [sys.executable, "-P", "-m", "jobrunner", role, "--config", config, "--id", str(number)]
 

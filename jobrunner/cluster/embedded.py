@@ -447,10 +447,9 @@ def _import_for_rpc() -> None:
     import jobrunner.cluster.directory
     import jobrunner.rpc.client  # noqa: F401
     from jobrunner.protocol.messages import message_decoder
-    from jobrunner.spec.settings_file import parse_settings
 
     message_decoder()
-    parse_settings("", "")  # The first call inspects the types of all settings.
+    msgspec.convert({}, Settings)  # The first conversion inspects the types of all settings.
 
     with contextlib.suppress(ImportError):
         import uvloop  # noqa: F401

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.setting_keys import nearest
+from jobrunner.spec.wording import nearest
 
 _SINGLE = ("output", "mapper", "reducer", "combiner", "partitioner", "numReduceTasks", "inputformat", "outputformat",
            "io", "fs", "dfs", "inputreader")  # fmt: skip

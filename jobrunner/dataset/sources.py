@@ -18,7 +18,7 @@ from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.text import Text
 from jobrunner.graph.definition import Input
 from jobrunner.protocol.run_options import Urls, parse_urls
-from jobrunner.spec.setting_keys import nearest
+from jobrunner.spec.wording import nearest
 from jobrunner.storage.urls import shown_url
 
 T = TypeVar("T")

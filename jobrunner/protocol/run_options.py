@@ -368,7 +368,7 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
         if name not in declared(group) and name in declared(TaskOptions):
             raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
         if name not in declared(group):
-            from jobrunner.spec.setting_keys import nearest
+            from jobrunner.spec.wording import nearest
 
             raise TypeError(f"unknown option {name!r}{nearest(name, declared(group))}")
     for name in declared(group):

@@ -1,16 +1,15 @@
-"""User-supplied configuration: settings, formats and job specs, all validated once before anything starts.
+"""User-supplied configuration: settings and job specs, all validated once before anything starts.
 
-    flags ───────┐
-    environment ─┼─► load ─► Settings ─► planner, daemons
-    file ────────┘
-    Job and options ─► JobSpec ─► planner
+    flags, environment, file ─► setting_sources ─► setting_validator ─► Settings ─► planner, cluster.toml, daemons
+                                                          ▲                ▲
+                                                   setting_models ─► generate ─► settings.py, conf/*.toml
 
-`settings` is the single source of timeouts and limits; `setting_keys` flattens it into keys, and `named_sections`
-handles queues and notification sinks. `load` validates user settings with pydantic. `settings_file` reads settings for
-daemons without pydantic, and generates the files in `conf/`.
+`setting_models` declares every timeout and limit as pydantic models. `generate` copies them to the structs in
+`settings`, which all other code reads. `load` is the way in, and runs the validator only if a user has given a setting.
+`settings_file` writes cluster.toml.
 
-`job` and `formats` describe a job, and `params` parses its parameters. `plan_values`, `column_types` and `file_counts`
-define types shared by several packages.
+`job` describes a job, and `params` parses its parameters. `plan_values` and `column_types` define types shared by
+several packages. `wording` has parts of error messages.
 
 This package must not depend on job planning or execution, masters or workers.
 """

@@ -13,7 +13,7 @@ from jobrunner.errors import SpecError
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import IfExists, PlannedFormat
-from jobrunner.spec.setting_keys import nearest, shown_value
+from jobrunner.spec.wording import nearest, shown_value
 
 REDUCERS_MAX = 1_000_000
 

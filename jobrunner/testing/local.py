@@ -14,8 +14,9 @@ from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
 from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import ClusterInfo
-from jobrunner.spec.load import resolve_settings
+from jobrunner.spec.load import load_settings_text, resolve_settings
 from jobrunner.spec.settings import Settings
+from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.portable import descendants
 
 _LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
@@ -51,8 +52,8 @@ class LocalCluster:
         directory: Cluster directory, which is kept after `close`. Defaults to a temporary directory.
         env:       Extra environment variables for the daemons, such as JOBRUNNER_FAILPOINTS.
         """
-        resolved = resolve_settings(settings)
-        self._settings = _with_masters(resolved, masters)
+        given = dump_toml(resolve_settings(settings))
+        self._settings = load_settings_text(given, "settings", [f"cluster.masters={masters}"], environ={})
         self._workers = workers
         self._slots = slots
         self._own = directory is None
@@ -209,12 +210,6 @@ def _kill(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
     except ProcessLookupError:
         pass
-
-
-def _with_masters(settings: Settings, masters: int) -> Settings:
-    import msgspec
-
-    return msgspec.structs.replace(settings, cluster=msgspec.structs.replace(settings.cluster, masters=masters))
 
 
 class _environment:

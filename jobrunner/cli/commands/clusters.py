@@ -290,9 +290,9 @@ def worker(
       jobrunner worker --config /var/lib/jr/cluster.toml --host node7 --port 7200      behind a firewall
       jobrunner worker --config /var/lib/jr/cluster.toml --host gateway:17200 --bind 0.0.0.0 --port 7200      behind NAT
     """
-    from jobrunner.cluster.daemons import run_worker
+    from jobrunner.cluster.daemons import WorkerOptions, run_worker
 
-    options = {"host": host, "port": port, "bind": bind, "slots": slots}
+    options = WorkerOptions(host=host, port=port, bind=bind, slots=slots)
     raise typer.Exit(run_worker(_daemon_config(config), number, options))
 
 

@@ -255,23 +255,17 @@ def _restored_settings(
     backup: "Backup", *, masters: int | None, config: Path | None, sets: Sequence[str]
 ) -> "Settings":
     """Return the settings from `config` or else the backup, with environment and flag overrides applied."""
-    from tempfile import NamedTemporaryFile
+    from jobrunner.spec.load import load_settings, load_settings_text
 
     if masters is None:
-        count = backup.about.masters
-    else:
-        count = masters
-    sets = [f"cluster.masters={count}", *sets]
+        masters = backup.about.masters
+    sets = [f"cluster.masters={masters}", *sets]
     if config is not None:
-        return settings_of(ClusterOptions(), config=config, sets=sets)
-    with NamedTemporaryFile("w", suffix=".toml") as file:  # `settings_of` only reads files.
-        file.write(backup.about.settings)
-        file.flush()
-        try:
-            return settings_of(ClusterOptions(), config=Path(file.name), sets=sets)
-        except SpecError as error:
-            text = str(error).replace(file.name, "the backup's settings")
-            raise SpecError(f"{text}; use others with --config FILE") from error
+        return load_settings(config, sets)
+    try:
+        return load_settings_text(backup.about.settings, "the backup's settings", sets)
+    except SpecError as error:
+        raise SpecError(f"{error}; use others with --config FILE") from error
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

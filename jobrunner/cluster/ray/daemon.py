@@ -38,6 +38,7 @@ from jobrunner.cluster.directory import (
     ClusterDir,
     ClusterFile,
     Daemon,
+    daemon_argv,
     free_ports,
     locked,
     set_aside,
@@ -49,8 +50,9 @@ from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, 
 from jobrunner.protocol.host import is_loopback
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.tls import certificates_of
+from jobrunner.spec.load import read_settings
 from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml, read_settings
+from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.files import make_directories
 from jobrunner.system.hash_seed import environment_with_hash_seed
 from jobrunner.system.ownership import other_writers_along
@@ -469,8 +471,7 @@ class DaemonActor:
 
     def _spawn(self) -> "subprocess.Popen[bytes]":
         file = cluster_file(read_files(self._home))
-        argv = [sys.executable, "-P", "-m", "jobrunner", self._spec.role, "--config",
-                str(self._home / SETTINGS_FILE), "--id", str(self._spec.number)]  # fmt: skip
+        argv = daemon_argv(self._spec.role, self._home, self._spec.number)
         if self._spec.role == "worker":
             masters = [daemon.bound[0] for daemon in file.masters]
             argv += ["--host", "127.0.0.1" if all(map(is_loopback, masters)) else self._host]

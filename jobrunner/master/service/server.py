@@ -80,7 +80,6 @@ from jobrunner.rpc.dialing import HttpSession, fetch, new_session
 from jobrunner.rpc.peers import PeerLinks
 from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.rpc.tls import certificates_of
-from jobrunner.spec.named_sections import events_of
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.clock import SystemClock
 from jobrunner.system.portable import process_alive
@@ -352,7 +351,7 @@ class MasterServer:
                          locks=limits_of(self.settings.locks), sharing=sharing_rules(self.settings),
                          settings=self.settings,
                          master=f"master {self._config.master_id} ({self._roster.own_address})",
-                         sinks={name: events_of(sink) for name, sink in self.settings.notify.items()}),
+                         sinks={name: sink.events for name, sink in self.settings.notify.items()}),
         )  # fmt: skip
         logger.info("became the leader in epoch %d", epoch)
         if self.state.level < LEVEL:

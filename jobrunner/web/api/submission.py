@@ -159,7 +159,7 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         token = Path(directory, "token")
         settings = Path(directory, "cluster.toml")
         token.write_text(config.cluster_token)
-        settings.write_text(dump_toml(config.settings))
+        settings.write_text(dump_toml(config.settings), "utf-8")
         arguments += [f"--cluster={','.join(masters)}", f"--token-file={token}", f"--config={settings}"]
         if is_local(body.output) and not all(is_loopback(split_address(address)[0]) for address in masters):
             arguments.append("--require-shared-output")

@@ -136,7 +136,7 @@ def draw_consensus(rng: Random) -> ConsensusSettings:
     )  # fmt: skip
 
 
-QUEUES = {"etl": QueueSection(0.5), "web": QueueSection(0.2, share_max=0.5)}
+QUEUES = {"etl": QueueSection(share=0.5), "web": QueueSection(share=0.2, share_max=0.5)}
 
 
 def draw_settings(rng: Random) -> Settings:

@@ -12,9 +12,9 @@ from jobrunner.errors import Refused, SpecError
 from jobrunner.master.service.handlers import Requests
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Priority
-from jobrunner.spec.load import load_settings
+from jobrunner.spec.load import load_settings, parse_settings, read_settings
 from jobrunner.spec.settings import QueueSection, Settings
-from jobrunner.spec.settings_file import dump_toml, parse_settings, read_settings
+from jobrunner.spec.settings_file import dump_toml
 from tests.support.cli_fakes import FakeMasters, invoke, masters  # noqa: F401 - a fixture
 
 SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--user", "ann")
@@ -72,7 +72,7 @@ def test_invalid_sharing_option_is_rejected_before_submission(
 def test_unknown_queue_error_lists_existing_queues(masters: FakeMasters) -> None:  # noqa: F811
     """The check happens before the log append, so masters may have different queue settings."""
     invoke("submit", "wordcount.py", "in.txt", "--output", "out", "--queue", "elt")
-    settings, state = Settings(queues={"etl": QueueSection(0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
+    settings, state = Settings(queues={"etl": QueueSection(share=0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
     master: Any = SimpleNamespace(settings=settings, state=state, leading=lambda: None)
     with pytest.raises(Refused, match=r"^queue: found elt, allowed: default, etl$"):
         asyncio.run(Requests(master).handle(submitted(masters)))  # type: ignore[arg-type]
@@ -84,7 +84,7 @@ def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:
     file.write_text("[queues.etl]\nshare = 0.5\nshare_max = 0.9\n[queues.web]\n")
     environ = {"JOBRUNNER_QUEUES__ETL__SHARE": "0.4"}
     settings = load_settings(file, ["queues.etl.share_max=0.7"], environ)
-    assert settings.queues == {"etl": QueueSection(0.4, 0.7), "web": QueueSection()}
+    assert settings.queues == {"etl": QueueSection(share=0.4, share_max=0.7), "web": QueueSection()}
     file.write_text(dump_toml(settings))
     assert read_settings(file) == settings
 
@@ -92,11 +92,13 @@ def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("setting", "line"),
     [
-        ("queues.etl.share=2", "queues.etl.share: found 2"),
+        ("queues.etl.share=2", "(--set queues.etl.share): found '2', allowed: a number from 0 to 1"),
         ("queues.etl.share=half", "(--set queues.etl.share): found 'half'"),
-        ("queues.etl.shares=1", "allowed: share, share_max"),
-        ("queues.etl.share_max=0", "queues.etl.share_max: found 0"),
-        ("queues.a b.share=0.1", "queues: found the name 'a b'"),
+        ("queues.etl.shares=1", "did you mean queues.etl.share?"),
+        ("queues.etl.weight=1", "allowed: share, share_max"),
+        ("queues.etl.share=nan", "found 'nan'"),
+        ("queues.etl.share_max=0", "(--set queues.etl.share_max): found '0', allowed: a number above 0, at most 1"),
+        ("queues.a b.share=0.1", "found the name 'a b'"),
         ("queues.etl=1", "allowed: a table"),
     ],
 )
@@ -107,7 +109,12 @@ def test_error_names_invalid_queue_setting(setting: str, line: str) -> None:
     assert line in str(caught.value)
 
 
+def test_queue_share_cannot_exceed_its_maximum() -> None:
+    with pytest.raises(SpecError, match=r"share_max.*found 0\.4, allowed: at least share, which is 0\.5"):
+        load_settings(None, ["queues.a.share=0.5", "queues.a.share_max=0.4"], {})
+
+
 def test_queue_shares_cannot_exceed_total() -> None:
     """Otherwise the guaranteed shares could not be met."""
-    with pytest.raises(SpecError, match=r"cluster.toml: queues: .*1\.1"):
+    with pytest.raises(SpecError, match=r"queues \(cluster.toml\): .*1\.1"):
         parse_settings("[queues.a]\nshare = 0.6\n[queues.b]\nshare = 0.5\n", "cluster.toml")

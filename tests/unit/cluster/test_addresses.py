@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobrunner.cluster import addresses
+from jobrunner.cluster import addresses, daemons
 from jobrunner.cluster.addresses import BindAddress, master_address, worker_address
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.address import parse_host_port
-from jobrunner.spec.load import override_section
+from jobrunner.spec.load import override_worker
 from jobrunner.spec.settings import ClusterSection, Settings, WorkerSection
 from jobrunner.system import portable
 
@@ -82,7 +82,7 @@ def test_unbindable_host_name_raises_transient_error(tmp_path: Path, monkeypatch
 def test_option_overrides_environment_which_overrides_file() -> None:
     file = Settings(worker=WorkerSection(host="file", port=1, slots=1))
     environ = {"JOBRUNNER_WORKER__PORT": "2", "JOBRUNNER_WORKER__SLOTS": "2", "JOBRUNNER_WORKER": "5"}
-    settings = override_section(file, "worker", {"host": "", "port": None, "slots": 3}, environ)
+    settings = override_worker(file, {"port": None, "slots": 3}, environ)
     assert settings.worker == WorkerSection(host="file", port=2, slots=3)
 
 
@@ -92,7 +92,21 @@ def test_option_overrides_environment_which_overrides_file() -> None:
 )
 def test_invalid_environment_variable_is_named(name: str, value: str, said: str) -> None:
     with pytest.raises(SpecError, match=f"JOBRUNNER_WORKER__{name}.*{said}"):
-        override_section(Settings(), "worker", {}, {f"JOBRUNNER_WORKER__{name}": value})
+        override_worker(Settings(), {}, {f"JOBRUNNER_WORKER__{name}": value})
+
+
+def test_address_option_overrides_environment_unless_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service unit passes an empty --host if the operator has set none."""
+    monkeypatch.setenv("JOBRUNNER_WORKER__HOST", "variable")
+    monkeypatch.setenv("JOBRUNNER_WORKER__BIND", "variable")
+    options = daemons.WorkerOptions(host="", bind="option")
+    settings = daemons._worker_settings(cluster_at(tmp_path, "a:1"), None, options)
+    assert settings.worker == WorkerSection(host="variable", bind="option")
+
+
+def test_invalid_option_is_named() -> None:
+    with pytest.raises(SpecError, match=r"worker.port \(--port\): found 70000, allowed: an integer from 0 to 65535"):
+        override_worker(Settings(), {"port": 70_000}, {})
 
 
 def test_slots_come_from_settings_then_init_then_the_machine(tmp_path: Path) -> None:

@@ -14,8 +14,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings, Rules
 from jobrunner.consensus.core.messages import Configuration, config_entry
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, read_identity
-from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.settings_file import parse_settings
+from jobrunner.spec.load import parse_settings, resolve_settings
 from tests.support.master_logs import write_log
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
 

@@ -32,8 +32,9 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.ids import StageName, job_id_from_number
 from jobrunner.protocol.client import Edge, EdgeKind, JobState, JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
+from jobrunner.spec.load import read_settings
 from jobrunner.spec.settings import LimitsSection, RaySection, Settings
-from jobrunner.spec.settings_file import dump_toml, read_settings
+from jobrunner.spec.settings_file import dump_toml
 
 LIMITS = Limits(least=1, most=4, slots=2, idle_s=60.0)
 

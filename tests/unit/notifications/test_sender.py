@@ -22,7 +22,6 @@ from jobrunner.notifications.sender import BACKOFF_S, NotificationSender
 from jobrunner.notifications.webhook import BYTES_MAX, webhook_body
 from jobrunner.protocol.client import JobError, StageStatus
 from jobrunner.protocol.values import TaskKind
-from jobrunner.spec.named_sections import events_of
 from jobrunner.spec.settings import SinkSection
 from tests.support.fake_cluster import JOB
 from tests.support.job_status import STATUS
@@ -81,7 +80,7 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
         )
         for name, sink in sinks.items()
     }
-    world.outbox.set_wanted({name: events_of(sink) for name, sink in sinks.items()})
+    world.outbox.set_wanted({name: sink.events for name, sink in sinks.items()})
     running = asyncio.create_task(
         NotificationSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, execute=world.execute,
         record=world.record,
@@ -156,7 +155,7 @@ def test_dead_sink_does_not_block_others_or_leak_its_url() -> None:
     async def scene() -> None:
         world = World()
         dead = SinkSection(url="http://127.0.0.1:9/hidden")
-        async with sending(world, dead=dead, lineage=SinkSection("openlineage")):
+        async with sending(world, dead=dead, lineage=SinkSection(kind="openlineage")):
             world.outbox.add(JOB, "running", 1_200)
             world.outbox.add(JOB, "failed", 2_800)
             await world.until(lambda: len(world.problems) == 3)
@@ -216,7 +215,7 @@ def test_invalid_secret_is_reported_without_revealing_it(tmp_path: Path, text: s
         secret.write_text(text)
         file = str(secret) if text else str(tmp_path / "none")
         kind = "otlp" if "\n" in text else "webhook"
-        async with sending(world, oncall=SinkSection(kind, secret_file=file)):  # type: ignore[arg-type]
+        async with sending(world, oncall=SinkSection(kind=kind, secret_file=file)):  # type: ignore[arg-type]
             world.outbox.add(JOB, "failed", 2_800)
             await world.until(lambda: bool(world.problems))
         assert world.problems[0].startswith("secret_file: ")

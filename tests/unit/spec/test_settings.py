@@ -2,20 +2,22 @@
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.load import load_settings
-from jobrunner.spec.setting_keys import keys
-from jobrunner.spec.settings import RaftSection, Settings
-from jobrunner.spec.settings_file import CONF_INTROS, conf_text, dump_toml, read_settings
+from jobrunner.spec import setting_models
+from jobrunner.spec.generate import generated_files
+from jobrunner.spec.load import load_settings, read_settings
+from jobrunner.spec.settings import DESCRIPTIONS, RaftSection, Settings, StorageSection
+from jobrunner.spec.settings_file import dump_toml
 
 REPOSITORY = Path(__file__).parents[3]
 
 
 def written(tmp_path: Path, text: str) -> Path:
     path = tmp_path / "settings.toml"
-    path.write_text(text)
+    path.write_text(text, "utf-8")
     return path
 
 
@@ -31,6 +33,18 @@ def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     raft = load_settings(file, ["raft.inflight_max=4"], environ).raft
     assert (raft.heartbeat_ms, raft.election_ms, raft.inflight_max) == (20, 300, 4)
     assert raft.segment_bytes_max == RaftSection().segment_bytes_max
+
+
+def test_later_flag_overrides_earlier_one() -> None:
+    assert load_settings(None, ["cluster.masters=9", "cluster.masters=5"], {}).cluster.masters == 5
+
+
+def test_error_names_source_of_each_invalid_key(tmp_path: Path) -> None:
+    file = written(tmp_path, "[raft]\nheartbeat_ms = 1\nelection_ms = 200\n")
+    line = refusal("raft.inflight_max=2", file=file, environ={"JOBRUNNER_RAFT__ELECTION_MS": "3"})
+    first, second = line.split("; ")
+    assert first.startswith(f"raft.heartbeat_ms ({file}): found 1,")
+    assert second.startswith("raft.election_ms (environment JOBRUNNER_RAFT__ELECTION_MS): found '3',")
 
 
 def test_no_sources_yield_defaults() -> None:
@@ -61,6 +75,7 @@ def test_unknown_key_is_rejected_with_suggestion() -> None:
         ("raft.election_ms=3", "found '3', allowed: an integer, at least 50 (ms)"),
         ("cluster.masters=9", "found '9', allowed: an integer from 1 to 7"),
         ("shuffle.compression=gz", "found 'gz', allowed: one of auto, lz4, zstd, none"),
+        ("input.locality=maybe", "found 'maybe', allowed: true or false"),
         ("election=3", "allowed: section.key=value"),
         ("raft.election_ms", "allowed: section.key=value"),
     ],
@@ -75,14 +90,17 @@ def test_error_names_invalid_file(tmp_path: Path) -> None:
     assert "not TOML" in refusal(file=written(tmp_path, "[raft"))
     assert "settings.toml" in refusal(file=written(tmp_path, "[raft]\nelection_ms = 1\n"))
     assert "allowed: a table" in refusal(file=written(tmp_path, "raft = 1\n"))
+    assert "allowed: tables [queues.NAME]" in refusal(file=written(tmp_path, "queues = 1\n"))
     assert "allowed: an integer" in refusal(file=written(tmp_path, "[cluster]\nmasters = true\n"))
 
 
-def test_dumped_settings_round_trip(tmp_path: Path) -> None:
+@pytest.mark.parametrize("edit", ["", "# Edited."])
+def test_dumped_settings_round_trip(tmp_path: Path, edit: str) -> None:
     """cluster.toml is the only way settings reach daemons."""
-    settings = Settings(raft=RaftSection(election_ms=777))
-    file = written(tmp_path, dump_toml(settings))
+    settings = Settings(raft=RaftSection(election_ms=777), storage=StorageSection(config_dir='"\\\n\x7f\U0001f600'))
+    file = written(tmp_path, dump_toml(settings) + edit)
     assert read_settings(file) == settings == load_settings(file, [], {})
+    assert load_settings(file, ["raft.election_ms=778"], {}).raft.election_ms == 778
 
 
 @pytest.mark.parametrize(
@@ -92,32 +110,33 @@ def test_dumped_settings_round_trip(tmp_path: Path) -> None:
         ("[raft]\nelection_ms = 'x'\n", ["raft.election_ms"]),
         ("[raft]\nelektion_ms = 1\n", ["elektion_ms", "raft"]),
         ("[[[", ["not TOML"]),
+        pytest.param(dump_toml(Settings()).replace("masters = 3", "masters = 9"), ["from 1 to 7"], id="edited"),
     ],
 )
 def test_daemon_error_names_invalid_key(tmp_path: Path, text: str, words: list[str]) -> None:
-    """cluster.toml may be edited by hand, and daemons validate it without pydantic."""
+    """cluster.toml may be edited by hand, and daemons have it validated."""
     file = written(tmp_path, text)
     with pytest.raises(SpecError) as caught:
         read_settings(file)
     assert all(word in str(caught.value) for word in [str(file), *words])
 
 
-@pytest.mark.parametrize("name", CONF_INTROS)
-def test_conf_files_list_every_key_with_its_default(name: str) -> None:
-    """To regenerate the files: python -m jobrunner.spec.settings_file conf"""
-    assert (REPOSITORY / "conf" / name).read_text() == conf_text(name)
+def test_generated_files_are_current() -> None:
+    """To regenerate the files: python -m jobrunner.spec.generate"""
+    for path, text in generated_files().items():
+        assert (REPOSITORY / path).read_text() == text, path
 
 
 def test_uncommented_conf_text_yields_defaults(tmp_path: Path) -> None:
     """Users uncomment these lines, so each must be valid as written."""
-    lines = [line.removeprefix("# ") for line in conf_text("local.toml").splitlines()]
-    values = [
-        line for line in lines if line.startswith("[") or line.split(" = ")[0] in {k.name for k in keys().values()}
-    ]
-    assert len(values) == len(keys()) + len({key.section for key in keys().values()})
+    lines = [line.removeprefix("# ") for line in (REPOSITORY / "conf/local.toml").read_text().splitlines()]
+    sections, names = map(set, zip(*(path.split(".") for path in DESCRIPTIONS), strict=True))
+    values = [line for line in lines if line.startswith("[") or line.split(" = ")[0] in names]
+    assert len(values) == len(DESCRIPTIONS) + len(sections)
     assert load_settings(written(tmp_path, "\n".join(values)), [], {}) == Settings()
 
 
-def test_every_default_is_within_its_bounds() -> None:
+def test_structs_have_the_models_valid_defaults() -> None:
     """An out-of-bounds default could not be written to a settings file."""
-    assert [key.path for key in keys().values() if not key.allows(key.default)] == []
+    defaults = msgspec.to_builtins(Settings())
+    assert setting_models.Settings.model_validate(defaults) == setting_models.Settings()

@@ -1,14 +1,14 @@
 """The [notify.NAME] tables: loading from every source, serialization for daemons, and errors that hide URLs."""
 
+import traceback
 from pathlib import Path
 
 import pytest
 
 from jobrunner.errors import SpecError
-from jobrunner.spec.load import load_settings
-from jobrunner.spec.named_sections import events_of
+from jobrunner.spec.load import load_settings, parse_settings
 from jobrunner.spec.settings import Settings, SinkSection
-from jobrunner.spec.settings_file import dump_toml, parse_settings
+from jobrunner.spec.settings_file import dump_toml
 
 URL = "https://example.com/jobs?key=hidden"
 
@@ -20,26 +20,27 @@ def test_sink_is_merged_from_all_sources_and_reaches_daemons(tmp_path: Path) -> 
     settings = load_settings(file, sets, {"JOBRUNNER_NOTIFY__ONCALL__SECRET_FILE": "/run/secret"})
     assert settings.notify == {
         "oncall": SinkSection(url=URL, on=("failed", "killed"), secret_file="/run/secret"),
-        "lineage": SinkSection("openlineage", "http://marquez/"),
+        "lineage": SinkSection(kind="openlineage", url="http://marquez/"),
     }
     assert parse_settings(dump_toml(settings), "cluster.toml") == settings
+    assert parse_settings(dump_toml(settings) + "# Edited.", "cluster.toml") == settings
 
 
 def test_openlineage_sink_subscribes_to_running_by_default() -> None:
-    assert events_of(SinkSection("openlineage")) == ("running", "committed", "failed", "killed")
-    assert events_of(SinkSection()) == ("committed", "failed", "killed")
-    assert events_of(SinkSection("openlineage", on=("failed",))) == ("failed",)
+    assert SinkSection(kind="openlineage").events == ("running", "committed", "failed", "killed")
+    assert SinkSection().events == ("committed", "failed", "killed")
+    assert SinkSection(kind="openlineage", on=("failed",)).events == ("failed",)
 
 
 @pytest.mark.parametrize(
     ("sets", "line"),
     [
         (["notify.a.kind=mail"], "notify.a.kind (--set notify.a.kind): found 'mail', allowed: one of webhook,"),
-        (["notify.a.on=ended"], "found ['ended'], allowed: a list of running, committed, failed, killed"),
-        (["notify.a.adress=x"], "no such key, allowed: kind, url"),
-        (["notify.a.kind=otlp"], "notify.a.url: found none"),
-        (["notify.a.url=ftp://hidden/"], "notify.a.url: "),
-        (["notify.a b.url=http://hidden/"], "notify: found the name 'a b'"),
+        (["notify.a.on=ended"], "found 'ended', allowed: a list of running, committed, failed, killed"),
+        (["notify.a.adress=x"], "no such key, allowed: kind, namespace, on, secret_file, ui_url, url"),
+        (["notify.a.kind=otlp"], "notify.a.url (--set notify.a.kind): found none"),
+        (["notify.a.url=ftp://hidden/"], "notify.a.url (--set notify.a.url): found another"),
+        (["notify.a b.url=http://hidden/"], "notify (--set notify.a b.url): found the name 'a b'"),
         (["notify.a=http://hidden/"], "allowed: a table"),
     ],
 )  # fmt: skip
@@ -47,10 +48,10 @@ def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
     with pytest.raises(SpecError) as caught:
         load_settings(None, sets, {})
     assert line in str(caught.value)
-    assert "ftp://hidden" not in str(caught.value)  # A URL may contain a secret.
+    assert "ftp://hidden" not in "".join(traceback.format_exception(caught.value))  # A URL may contain a secret.
 
 
 def test_daemon_rejects_invalid_sink() -> None:
-    with pytest.raises(SpecError, match=r"cluster.toml: notify.a.url: found none"):
+    with pytest.raises(SpecError, match=r"notify.a.url \(cluster.toml\): found none"):
         parse_settings("[notify.a]\n", "cluster.toml")
     assert parse_settings("", "cluster.toml") == Settings()

@@ -174,7 +174,7 @@ def test_user_with_one_job_is_set_up_before_another_users_backlog() -> None:
 
 def test_shares_are_read_from_settings() -> None:
     """Queues without a share split the remainder."""
-    queues = {"etl": QueueSection(0.5, 0.8), "web": QueueSection()}
+    queues = {"etl": QueueSection(share=0.5, share_max=0.8), "web": QueueSection()}
     rules = sharing_rules(Settings(queues=queues))
     assert {name: (rule.weight, rule.share_max) for name, rule in rules.queues.items()} == {
         "default": (0.25, 1.0),

@@ -1,0 +1,28 @@
+"""Parts of the error messages about keys and values that a user gave."""
+
+import difflib
+from collections.abc import Iterable
+
+_SHOWN_CHARACTERS_MAX = 80
+
+
+def nearest(path: str, known: Iterable[str]) -> str:
+    """Return `; did you mean x?` for a similar key of the same section, or else the list of allowed keys."""
+    section, dot, name = path.rpartition(".")
+    prefix = section + dot
+    siblings = [key.removeprefix(prefix) for key in known if key.startswith(prefix)]
+    close = difflib.get_close_matches(name, siblings, n=1, cutoff=0.6)
+    if close:
+        return f"; did you mean {prefix}{close[0]}?"
+    names = sorted({key.partition(".")[0] for key in siblings})
+    if not names:
+        return ""
+    return f", allowed: {', '.join(names)}"
+
+
+def shown_value(value: object) -> str:
+    """Return the value's `repr`, shortened to fit into one line."""
+    text = repr(value)
+    if len(text) <= _SHOWN_CHARACTERS_MAX:
+        return text
+    return text[: _SHOWN_CHARACTERS_MAX - 3] + "..."
