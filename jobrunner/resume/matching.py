@@ -81,26 +81,28 @@ class History(msgspec.Struct):
         with ThreadPoolExecutor(_READS_MAX if is_parallel else 1) as pool:
             contents = pool.map(lambda name: store.read(f"{self.lineage}/{name}"), journals)
             for journal, content in zip(journals, contents, strict=True):
-                for offset, line in journal_lines(content):
-                    match record := decode_record(line):
-                        case Run():
-                            self.runs[record.run] = record
-                        case Environment():
-                            self.environments[record.id] = record.values
-                        case FinishedTask():
-                            is_complete = names.issuperset(record.files)
-                            self.tasks.append(
-                                KeptTask(
-                                    record=record,
-                                    store=store.url,
-                                    journal=journal,
-                                    offset=offset,
-                                    length=len(line),
-                                    is_complete=is_complete,
-                                )
-                            )
-                        case None:
-                            self.damaged += 1
+                self._add_journal(content, store=store.url, journal=journal, names=names)
+
+    def _add_journal(self, content: bytes, *, store: str, journal: str, names: set[str]) -> None:
+        """Add the records of a journal. `names` are the files that the store has in this lineage."""
+        for offset, line in journal_lines(content):
+            match record := decode_record(line):
+                case Run():
+                    self.runs[record.run] = record
+                case Environment():
+                    self.environments[record.id] = record.values
+                case FinishedTask():
+                    task = KeptTask(
+                        record=record,
+                        store=store,
+                        journal=journal,
+                        offset=offset,
+                        length=len(line),
+                        is_complete=names.issuperset(record.files),
+                    )
+                    self.tasks.append(task)
+                case None:
+                    self.damaged += 1
 
     def known_tasks(self) -> Iterator[tuple[Run, KeptTask]]:
         """Yield the tasks whose run and environment are known, each with its run."""
@@ -112,10 +114,15 @@ class History(msgspec.Struct):
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
+def _split_of(run: Run, stage: StagePlan, partition: int) -> list[FileRange]:
+    """Return the byte ranges that a task reads. There are none if it reads other stages."""
+    if not stage.reads_splits:
+        return []
+    return run.splits[stage.first_split + partition]
+
+
 def _source_of(run: Run, stage: StagePlan, partition: int) -> int | None:
-    ranges = None
-    if stage.reads_splits:
-        ranges = run.splits[stage.first_split + partition]
+    ranges = _split_of(run, stage, partition)
     if not ranges:
         return None
     return run.inputs[ranges[0].file].source
@@ -130,7 +137,9 @@ def _fingerprints(run: Run) -> Callable[[str, int | None], Fingerprint | None]:
 
 def _has_version(file: InputFile) -> bool:
     """Return whether a change to the file would be visible. An opaque split must pin its version itself."""
-    return file.split is not None or bool(file.etag) or (file.mtime_ns > 0 and file.bytes != UNSIZED)
+    if file.split is not None or file.etag:
+        return True
+    return file.mtime_ns > 0 and file.bytes != UNSIZED
 
 
 def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
@@ -142,7 +151,8 @@ def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
 def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
     """Return the key of each task, by stage."""
     find = _fingerprints(run)
-    keys = dict[str, list[str]]()
+    keys: dict[str, list[str]] = {}
+    # A file without a version matches only within its own run.
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
 
     @cache
@@ -157,10 +167,12 @@ def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
         keys[stage.name] = []
         for partition in range(stage.tasks):
             code, uses_position = of_stage(stage.name, _source_of(run, stage, partition))
-            ranges = run.splits[stage.first_split + partition] if stage.reads_splits else ()
-            split = [(files[one.file], one.start, one.length) for one in ranges]
-            position = partition if uses_position or stage.kind is TaskKind.REDUCE else None
-            keys[stage.name].append(digest(code, split, whole, [parent[partition] for parent in single], position))
+            split = [(files[one.file], one.start, one.length) for one in _split_of(run, stage, partition)]
+            parents = [parent[partition] for parent in single]
+            position = None
+            if uses_position or stage.kind is TaskKind.REDUCE:
+                position = partition
+            keys[stage.name].append(digest(code, split, whole, parents, position))
     return keys
 
 
@@ -197,36 +209,34 @@ class _Matcher:
             used = self._exact_keys
         self._keys = used[""]
         self._earlier_keys = {id: used[id] for id in history.runs}
-        self._authors = {
-            (id, one.stage, partition): one.job
-            for id, earlier in history.runs.items()
-            for one in earlier.earlier_code
-            for partition in one.tasks
-        }
+        self._authors: dict[tuple[str, str, int], str] = {}  # By run, stage and partition: the job of earlier code.
+        for id, earlier in history.runs.items():
+            for code in earlier.earlier_code:
+                self._authors |= {(id, code.stage, partition): code.job for partition in code.tasks}
         self._mixed = {id: _mixed_stages(one) for id, one in history.runs.items()}
         self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
             if keys := self._earlier_keys[earlier.run].get(attempt.stage):  # The masters add merge stages.
-                self._kept.setdefault(attempt.stage, {}).setdefault(keys[attempt.partition], []).append(task)
+                by_key = self._kept.setdefault(attempt.stage, {})
+                by_key.setdefault(keys[attempt.partition], []).append(task)
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._doubtful: set[str] = set()  # The stages that may have read files unobserved, and their descendants.
         self._fingerprint = _fingerprints(run)
         self._latest_fingerprint = _fingerprints(history.latest)
-        self._changed = {
-            id: {name for name in {*run.values, *one.values} if run.values.get(name) != one.values.get(name)}
-            for id, one in history.runs.items()
-        }
+        self._changed = {id: _changed_values(run, one) for id, one in history.runs.items()}
 
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage, after those of its parents."""
         keys = self._keys[stage.name]
         kept = self._kept.get(stage.name, {})
         result = StageMatch()
-        inherited = set[str]().union(*(self._reads[edge.source] for edge in stage.edges))
+        inherited: set[str] = set()
+        for edge in stage.edges:
+            inherited |= self._reads[edge.source]
+            result.opened |= self._opened[edge.source]
         reads = self._reads[stage.name] = set(inherited)
-        result.opened = result.opened.union(*(self._opened[edge.source] for edge in stage.edges))
         opened = self._opened[stage.name] = set(result.opened)
         follows_doubt = any(edge.source in self._doubtful for edge in stage.edges)
         if follows_doubt or any(task.record.doubt for tasks in kept.values() for task in tasks):
@@ -263,10 +273,9 @@ class _Matcher:
         attempt = task.record.report.attempt
         if job := self._authors.get((run, attempt.stage, attempt.partition)):
             return job
-        is_same = (
-            self._exact_keys[run][attempt.stage][attempt.partition] == self._exact_keys[""][attempt.stage][partition]
-        )
-        if is_same and attempt.stage not in self._mixed[run]:
+        earlier_key = self._exact_keys[run][attempt.stage][attempt.partition]
+        current_key = self._exact_keys[""][attempt.stage][partition]
+        if earlier_key == current_key and attempt.stage not in self._mixed[run]:
             return ""
         return self._history.runs[run].job
 
@@ -276,12 +285,12 @@ class _Matcher:
         The values that ancestors read count too, because they can change the order of rows, which digests ignore.
         """
         record = task.record
-        changed = self._changed[task.record.run]
+        changed = self._changed[record.run]
         if names := changed.intersection(record.reads) or changed & inherited:
             return _changed(names)
         earlier = self._history.runs[record.run]
-        run = self._run
-        if (earlier.classes, earlier.memo_classes) != (run.classes[: len(earlier.classes)], run.memo_classes):
+        keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]
+        if not keeps_classes or earlier.memo_classes != self._run.memo_classes:
             return "the job's classes changed"
         if POSITION in record.reads and record.report.attempt.partition != partition:
             return "they depend on their task number, which changed"
@@ -303,7 +312,7 @@ class _Matcher:
             return _changed(differing or now.parts.keys() ^ before.parts.keys())
         if source is None:
             return "their input changed"
-        files = (self._run.inputs[one.file] for one in self._run.splits[stage.first_split + partition])
+        files = (self._run.inputs[one.file] for one in _split_of(self._run, stage, partition))
         if all(map(_has_version, files)):
             return "their input is new or changed"
         return "their input has neither a modification time nor an ETag"
@@ -311,24 +320,33 @@ class _Matcher:
     def drop_widened(self, matches: dict[str, StageMatch]) -> None:
         """Drop the tables that may have their schema from a task which is not reused."""
         reused = [task for one in matches.values() for task in one.reusable.values()]
-        ids = set(map(id, reused))
-        groups = (tasks for kept in self._kept.values() for tasks in kept.values())
-        widened = {
-            one for tasks in groups if ids.isdisjoint(map(id, tasks)) for task in tasks for one in _widened(task)
-        }
+        reused_ids = set(map(id, reused))
+        widened: set[tuple[str, str]] = set()
+        for by_key in self._kept.values():
+            for tasks in by_key.values():
+                if reused_ids.isdisjoint(map(id, tasks)):
+                    widened.update(*map(_widened, tasks))
         outputs = {output for output, _ in widened.difference(*map(_widened, reused))}
-        for stage in self._run.stages if outputs else ():
+        if not outputs:
+            return
+        for stage in self._run.stages:
             result = matches[stage.name]
             for partition, task in list(result.reusable.items()):
-                if outputs & task.record.schemas.keys() & {stage.output, *(file.output for file in _files(task))}:
+                written = {stage.output, *(file.output for file in _files(task))}
+                if outputs & written & task.record.schemas.keys():
                     del result.reusable[partition]
                     result.reasons["their column types may come from a task that changed"] += 1
+
+
+def _changed_values(run: Run, earlier: Run) -> set[str]:
+    """Return the keys of `Run.values` that differ between two runs."""
+    return {name for name in {*run.values, *earlier.values} if run.values.get(name) != earlier.values.get(name)}
 
 
 def _mixed_stages(run: Run) -> set[str]:
     """Return the stages of a run that read output of earlier code, directly or not."""
     kept = {one.stage for one in run.earlier_code}
-    mixed = set[str]()
+    mixed: set[str] = set()
     for stage in run.stages:
         if any(edge.source in kept or edge.source in mixed for edge in stage.edges):
             mixed.add(stage.name)
@@ -399,20 +417,20 @@ def keep_splits(
         source = _source_of(earlier, stage, attempt.partition)
         now = find(stage.name, source)
         before = earlier_finds[earlier.run](stage.name, source)
-        old = earlier.splits[stage.first_split + attempt.partition]
+        if now is None or before is None:
+            continue
+        if _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code):
+            continue
+        old = _split_of(earlier, stage, attempt.partition)
         split = [replace(one, file=numbers.get(_identity(earlier.inputs[one.file]), -1)) for one in old]
-        if (
-            now is None
-            or before is None
-            or _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code)
-            or not split
-            or min(one.file for one in split) < 0
-        ):
+        if not split or any(one.file < 0 for one in split):  # A file has changed or is no longer an input.
             continue
         wanted = {new.file: earlier.inputs[one.file] for new, one in zip(split, old, strict=True)}
-        is_in_order = [ranks[file] for file in wanted] == list(range(ranks[split[0].file], ranks[split[-1].file] + 1))
+        consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
+        is_in_order = [ranks[file] for file in wanted] == list(consecutive)
         is_free = not any(_overlapping(one, taken) for one in split)
-        if is_in_order and is_free and all(files.get(number, file) == file for number, file in wanted.items()):
+        keeps_layouts = all(files.get(number, file) == file for number, file in wanted.items())
+        if is_in_order and is_free and keeps_layouts:
             files |= wanted
             kept.setdefault(stage.name, []).append(split)
             for one in split:
@@ -427,16 +445,18 @@ def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[Fi
     if not whole.length:  # An empty file that is a record.
         return ranges
     first = bisect_right(ranges, whole.start, key=lambda one: one.start + one.length)
-    return ranges[first : bisect_left(ranges, whole.start + whole.length, key=_START)]
+    end = bisect_left(ranges, whole.start + whole.length, key=_START)
+    return ranges[first:end]
 
 
 def _fill(
     run: Run, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
 ) -> list[list[FileRange]]:
     """Return `kept` and the rest of the stage's own splits, in input order."""
-    own = [run.splits[stage.first_split + partition] for partition in range(stage.tasks)]
+    own = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
     if not kept:
         return own
+    # Each range is labelled with its split. Kept splits have negative numbers.
     labelled = [(one, -1 - number) for number, split in enumerate(kept) for one in split]
     for number, split in enumerate(own):
         labelled += [(gap, number) for one in split for gap in _gaps(one, taken)]

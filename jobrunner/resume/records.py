@@ -6,7 +6,6 @@ append to one journal, and a torn or damaged line affects no other. Records cont
 
 import hashlib
 from collections.abc import Iterator
-from typing import Any
 
 import msgspec
 
@@ -80,7 +79,7 @@ _decode = msgspec.json.Decoder(Run | Environment | FinishedTask).decode
 _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
-def digest(*values: Any) -> str:
+def digest(*values: object) -> str:
     """Return a 96-bit hash of plain values and structs."""
     return hashlib.sha256(_encode_sorted(values)).hexdigest()[:24]
 
@@ -155,8 +154,11 @@ def find_task(journal: bytes, token: int) -> FinishedTask | None:
     marker = b'"token":%d,' % token
     at = -1
     while (at := journal.find(marker, at + 1)) >= 0:
+        start = journal.rfind(b"\n", 0, at) + 1
         end = journal.find(b"\n", at)
-        record = decode_record(journal[journal.rfind(b"\n", 0, at) + 1 : end if end >= 0 else None])
+        if end < 0:
+            end = len(journal)
+        record = decode_record(journal[start:end])
         if isinstance(record, FinishedTask) and record.report.token == token:
             return record
     return None

@@ -20,7 +20,10 @@ from jobrunner.system.ownership import other_writers
 
 FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
 
-_SHORT_SHARE, _SHORT_BYTES_MIN, _SHORT_BYTES_MAX = 10, 16 << 20, 1 << 30  # 10 % of a disk, within these bounds.
+# A disk is short if less than a tenth of it is free, within these bounds.
+_SHORT_SHARE = 10
+_SHORT_BYTES_MIN = 16 << 20
+_SHORT_BYTES_MAX = 1 << 30
 
 
 class _Usage(msgspec.Struct):
@@ -61,8 +64,11 @@ def create_cache() -> str:
 def is_disk_short(path: str) -> bool:
     """Return whether the disk of `path` is low on bytes or inodes. Raises OSError."""
     disk = os.statvfs(path)
-    reserve = min(max(disk.f_blocks * disk.f_frsize // _SHORT_SHARE, _SHORT_BYTES_MIN), _SHORT_BYTES_MAX)
-    return disk.f_bavail * disk.f_frsize < reserve or disk.f_favail < disk.f_files // _SHORT_SHARE
+    share = disk.f_blocks * disk.f_frsize // _SHORT_SHARE
+    reserve = min(max(share, _SHORT_BYTES_MIN), _SHORT_BYTES_MAX)
+    lacks_bytes = disk.f_bavail * disk.f_frsize < reserve
+    lacks_inodes = disk.f_favail < disk.f_files // _SHORT_SHARE
+    return lacks_bytes or lacks_inodes
 
 
 def prune(root: str, limits: ResumeSection) -> None:
@@ -72,10 +78,12 @@ def prune(root: str, limits: ResumeSection) -> None:
     """
     with contextlib.suppress(OSError):
         usages = [_usage(os.path.join(root, name)) for name in DirectoryStore(root).lineages()]
-        excess = sum(usage.bytes for usage in usages) - (limits.bytes_max or ResumeSection().bytes_max)
+        bytes_max = limits.bytes_max or ResumeSection().bytes_max
+        excess = sum(usage.bytes for usage in usages) - bytes_max
         expired_at = time.time() - limits.expiry_ms / 1000
         for usage in sorted(usages, key=lambda usage: usage.written_at):
-            if (usage.written_at < expired_at and not usage.is_in_use) or is_disk_short(root):
+            is_expired = usage.written_at < expired_at and not usage.is_in_use
+            if is_expired or is_disk_short(root):
                 excess -= _shrink(usage, usage.bytes)
             elif excess > 0:
                 excess -= _shrink(usage, excess)

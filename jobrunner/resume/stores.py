@@ -55,7 +55,10 @@ def started_ms(lineage: str) -> int:
 
 def scope_of(user: str, output: str | None = None) -> str:
     """Return the prefix of a user's lineages for one output, or for all outputs."""
-    return digest(user)[:8] + ("" if output is None else f"{digest(user, output)[:16]}.")
+    prefix = digest(user)[:8]
+    if output is None:
+        return prefix
+    return f"{prefix}{digest(user, output)[:16]}."
 
 
 def user_of(lineage: str) -> str:
@@ -138,7 +141,8 @@ class DirectoryStore(Store):
         return file_chunks(os.path.join(self.url, name), start, length)
 
     def delete(self, lineage: str) -> None:
-        if not remove_tree(path := os.path.join(self.url, lineage)):
+        path = os.path.join(self.url, lineage)
+        if not remove_tree(path):
             raise OSError(errno.EIO, "cannot be deleted", path)
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
@@ -180,7 +184,10 @@ def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterato
     """Yield the content of a local file, or of a byte range of it."""
     with open(path, "rb") as file:
         file.seek(start)
-        yield from iter(lambda: file.read(CHUNK_BYTES), b"") if length is None else [file.read(length)]
+        if length is None:
+            yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+        else:
+            yield file.read(length)
 
 
 class RemoteStore(Store):
@@ -254,7 +261,9 @@ class WorkerStore(Store):
         return msgspec.json.decode(b"".join(self._request("GET", f"?directory={directory}")), type=list[str])
 
     def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
-        return self._request("GET", f"/{name}" + ("" if length is None else f"?start={start}&length={length}"))
+        if length is None:
+            return self._request("GET", f"/{name}")
+        return self._request("GET", f"/{name}?start={start}&length={length}")
 
     def delete(self, lineage: str) -> None:
         b"".join(self._request("POST", f"/{lineage}/delete"))

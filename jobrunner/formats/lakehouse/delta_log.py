@@ -51,11 +51,28 @@ LOG = "_delta_log"
 _MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
 _OUTCOME = "jobrunner.outcome"  # In the commit's info, for the table's history.
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
-_READER_FEATURES = {"columnMapping", "deletionVectors", "timestampNtz", "typeWidening", "v2Checkpoint",
-                    "vacuumProtocolCheck", "variantType"}  # fmt: skip
+_READER_FEATURES = {
+    "columnMapping",
+    "deletionVectors",
+    "timestampNtz",
+    "typeWidening",
+    "v2Checkpoint",
+    "vacuumProtocolCheck",
+    "variantType",
+}
 # Features that need nothing from a writer of whole files, or whose use `layout` rejects.
-_WRITER_FEATURES = {"appendOnly", "changeDataFeed", "checkConstraints", "columnMapping", "deletionVectors",
-                    "generatedColumns", "invariants", "timestampNtz", "v2Checkpoint", "variantType"}  # fmt: skip
+_WRITER_FEATURES = {
+    "appendOnly",
+    "changeDataFeed",
+    "checkConstraints",
+    "columnMapping",
+    "deletionVectors",
+    "generatedColumns",
+    "invariants",
+    "timestampNtz",
+    "v2Checkpoint",
+    "variantType",
+}
 _COLUMN_RULES = {
     b"delta.invariants": "an invariant",
     b"delta.generationExpression": "a generated value",
@@ -70,7 +87,10 @@ _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is i
 class DeltaLog(Table):
     def __init__(self, address: Address) -> None:
         super().__init__(address)
-        if re.search("%[0-9A-Fa-f]{2}" if is_local(address.name) else "[%?#]", address.name):
+        misread = "[%?#]"
+        if is_local(address.name):
+            misread = "%[0-9A-Fa-f]{2}"
+        if re.search(misread, address.name):
             raise SpecError(f"{address} has a path that deltalake would misread as an escaped URL: rename it")
 
     def load(self, version: int | None = None) -> Snapshot | None:
@@ -92,10 +112,15 @@ class DeltaLog(Table):
     def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
         columns = [field.column for field in layout.partition]
         create_table_with_add_actions(
-            location, Schema.from_arrow(layout.schema), _additions(files, columns), "error", columns,
-            storage_options=_storage_options(location), commit_properties=_marked(mark),
+            location,
+            Schema.from_arrow(layout.schema),
+            _additions(files, columns),
+            "error",
+            columns,
+            storage_options=_storage_options(location),
+            commit_properties=_marked(mark),
             post_commithook_properties=_KEEP_LOG,
-        )  # fmt: skip
+        )
         _sync_log(location, 0)
 
     def state_after(self, error: Exception) -> TransactionState:
@@ -120,41 +145,38 @@ class _DeltaSnapshot(Snapshot):
         if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
             raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")
         actions = self._actions()
+        vectors = {}
         if any(action["has_deletions"] for action in actions):
             vectors = self._deletion_vectors()
-        else:
-            vectors = {}
         root = unquote(self._table.table_uri).rstrip("/")
-        files = []
-        for action in actions:
-            path = unquote(action["path"])
-            is_absolute = bool(re.match(r"[a-z][a-z0-9+.-]*:/", action["path"]))
-            vector = vectors.get(path if is_absolute else f"{root}/{path}", b"")
-            if action["has_deletions"] and not vector:
-                raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
-            if is_absolute:
-                url = re.sub("^file:(//)?", "", path)
-            else:
-                url = f"{self.location}/{path}"
-            constants = dict(zip(self._partition, action["partition"], strict=True))
-            for name, value in constants.items():
-                if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
-                    raise SpecError(
-                        f"{self._address} is partitioned by the binary column {name}, whose values deltalake does not "
-                        "read as it wrote them: partition the table by a string instead"
-                    )
-            files.append(
-                ScanFile(
-                    url=url,
-                    bytes=action["size_bytes"],
-                    records=action["num_records"] or 0,
-                    constants=constants,
-                    deletion_vector=vector,
-                )
-            )
+        files = [self._scan_file(action, vectors, root) for action in actions]
         declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
         variants = [field["name"] for field in declared if _has_variant(field["type"])]
         return make_scan([rebuild(field, self._stored_as) for field in self._schema], files, variants)
+
+    def _scan_file(self, action: dict[str, Any], vectors: dict[str, bytes], root: str) -> ScanFile:
+        """Describe a live file. `vectors` has the deletion vectors by URI, and `root` is the table's URI."""
+        path = unquote(action["path"])
+        is_absolute = re.match(r"[a-z][a-z0-9+.-]*:/", action["path"])
+        if is_absolute:
+            url = re.sub("^file:(//)?", "", path)
+            vector = vectors.get(path, b"")
+        else:
+            url = f"{self.location}/{path}"
+            vector = vectors.get(f"{root}/{path}", b"")
+        if action["has_deletions"] and not vector:
+            raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
+        constants = dict(zip(self._partition, action["partition"], strict=True))
+        for name, value in constants.items():
+            if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
+                raise SpecError(
+                    f"{self._address} is partitioned by the binary column {name}, whose values deltalake does not "
+                    "read as it wrote them: partition the table by a string instead"
+                )
+        records = action["num_records"] or 0
+        return ScanFile(
+            url=url, bytes=action["size_bytes"], records=records, constants=constants, deletion_vector=vector
+        )
 
     def _stored_as(self, field: pa.Field) -> pa.Field:
         metadata = field.metadata or {}
@@ -169,16 +191,15 @@ class _DeltaSnapshot(Snapshot):
         """Return the live files, with `partition` as a tuple of `stored_value`s."""
         table = pa.table(self._table.get_add_actions())
         actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
-        if actions:
-            values = [table["partition"].combine_chunks().field(name) for name in self._partition]
-        else:
-            values = []
-        vectors = None
+        if not actions:
+            return []
+        values = [table["partition"].combine_chunks().field(name) for name in self._partition]
+        has_deletions = [False] * len(actions)
         if "deletion_vector" in table.schema.names:
-            vectors = table["deletion_vector"].is_valid().to_pylist()
+            has_deletions = table["deletion_vector"].is_valid().to_pylist()
         for number, action in enumerate(actions):
             action["partition"] = tuple(stored_value(column[number]) for column in values)
-            action["has_deletions"] = bool(vectors and vectors[number])
+            action["has_deletions"] = has_deletions[number]
         return actions
 
     def _deletion_vectors(self) -> dict[str, bytes]:
@@ -233,9 +254,11 @@ class _DeltaSnapshot(Snapshot):
         return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
 
     def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
-        actions = [*_additions(files, self._partition)]
+        actions: list[AddAction | RemoveAction] = [*_additions(files, self._partition)]
+        if mode == "overwrite_partitions":
+            actions += self._removals(files)
         self._table.create_write_transaction(
-            [*actions, *(self._removals(files) if mode == "overwrite_partitions" else ())],
+            actions,
             "overwrite" if mode == "overwrite" else "append",
             self._table.schema(),
             self._partition,
@@ -260,11 +283,14 @@ class _DeltaSnapshot(Snapshot):
         now_ms = time.time_ns() // 1_000_000
         return [
             RemoveAction(
-                unquote(action["path"]), True, now_ms, action["size_bytes"],
-                _partition_values(written[action["partition"]], self._partition),
+                path=unquote(action["path"]),
+                data_change=True,
+                deletion_timestamp=now_ms,
+                size=action["size_bytes"],
+                partition_values=_partition_values(written[action["partition"]], self._partition),
             )
             for action in old
-        ]  # fmt: skip
+        ]
 
 
 def _has_variant(declared: str | dict[str, Any]) -> bool:
@@ -286,11 +312,15 @@ def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAct
     now_ms = time.time_ns() // 1_000_000
     return [
         AddAction(
-            file.path, file.bytes, _partition_values(file, columns), now_ms, True,
-            f'{{"numRecords":{file.footer.num_rows}}}',
+            path=file.path,
+            size=file.bytes,
+            partition_values=_partition_values(file, columns),
+            modification_time=now_ms,
+            data_change=True,
+            stats=f'{{"numRecords":{file.footer.num_rows}}}',
         )
         for file in files
-    ]  # fmt: skip
+    ]
 
 
 def _partition_values(file: DataFile, columns: Sequence[str]) -> dict[str, str | None]:
@@ -326,15 +356,19 @@ def _storage_options(url: str) -> dict[str, str]:
     filesystem, _ = open_filesystem(url)
     given = {**filesystem.storage_options, **filesystem.client_kwargs}
     endpoint = filesystem.s3.meta.endpoint_url
-    is_aws = endpoint.endswith(".amazonaws.com")  # The client's endpoint may then be that of another region.
     options = {
         "aws_access_key_id": filesystem.key or given.get("aws_access_key_id"),
         "aws_secret_access_key": filesystem.secret or given.get("aws_secret_access_key"),
         "aws_session_token": filesystem.token or given.get("aws_session_token"),
-        "aws_region": given.get("region_name") if is_aws else filesystem.s3.meta.region_name,
         "aws_profile": given.get("profile"),
-        "aws_skip_signature": filesystem.anon and "true",
-        "aws_endpoint_url": not is_aws and endpoint,
-        "aws_allow_http": endpoint.startswith("http://") and "true",
     }
+    if endpoint.endswith(".amazonaws.com"):  # The client's endpoint may then be that of another region.
+        options["aws_region"] = given.get("region_name")
+    else:
+        options["aws_region"] = filesystem.s3.meta.region_name
+        options["aws_endpoint_url"] = endpoint
+    if filesystem.anon:
+        options["aws_skip_signature"] = "true"
+    if endpoint.startswith("http://"):
+        options["aws_allow_http"] = "true"
     return {name: value for name, value in options.items() if value}

@@ -33,8 +33,10 @@ ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table th
 
 _EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
-_TRANSFORM = re.compile(r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
-                        r"(?P<sized>bucket|truncate)\(\s*(?P<size>[1-9]\d*)\s*,\s*(?P<source>.+?)\s*\)")  # fmt: skip
+_TRANSFORM = re.compile(
+    r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
+    r"(?P<sized>bucket|truncate)\(\s*(?P<size>[1-9]\d*)\s*,\s*(?P<source>.+?)\s*\)"
+)
 _CALL = re.compile(r"\w+\(.*\)")
 _SECRET = re.compile(r"secret|passw|credential|token|key|auth|signature", re.IGNORECASE)
 
@@ -60,12 +62,9 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(f"{name}: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
         for option in ("partition_by", "columns"):
             value = getattr(self, option)
-            if isinstance(value, str):
-                names = (value,)
-            elif isinstance(value, Iterable):
+            names = (value,)
+            if isinstance(value, Iterable) and not isinstance(value, str):
                 names = tuple(value)
-            else:
-                names = (value,)
             if not all(isinstance(one, str) and one for one in names) or len(set(names)) < len(names):
                 raise SpecError(f"{name}: found {option} {value!r}, allowed: a list of distinct column names")
             force_setattr(self, option, names)
@@ -102,11 +101,10 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             with table_errors("read", address):
                 snapshot = load_snapshot(address, self.pinned)
                 scan = snapshot.scan().select(self.columns)
-            yield from plan_splits(
-                scan, f"version {snapshot.version}", context.split_bytes, -(-context.tasks // len(addresses))
-            )
+            tasks = -(-context.tasks // len(addresses))
+            yield from plan_splits(scan, f"version {snapshot.version}", context.split_bytes, tasks)
 
-    def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[pa.RecordBatch]:
         from jobrunner.formats.lakehouse.scan import read_split
 
         return read_split(split.data)
@@ -232,8 +230,9 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
         def parse(text: str) -> PartitionField:
             if (match := _TRANSFORM.fullmatch(text)) is None:
                 return PartitionField(text)
-            transform = match["name"] or f"{match['sized']}[{match['size']}]"
-            return PartitionField(match["column"] or match["source"], transform)
+            if match["name"]:
+                return PartitionField(match["column"], match["name"])
+            return PartitionField(match["source"], f"{match['sized']}[{match['size']}]")
 
         return tuple(map(parse, self.partition_by))
 
@@ -327,6 +326,8 @@ def load_snapshot(address: Address, version: int | None = None) -> Snapshot:
     """Return a version of a table that must exist. Raises SpecError, and the library's errors."""
     snapshot = open_table(address).load(version)
     if snapshot is None:
-        place = address.catalog_file or address.catalog.get("name")
-        raise SpecError(f"{address} does not exist" + (f" in the catalog {place}" if place else ""))
+        message = f"{address} does not exist"
+        if place := address.catalog_file or address.catalog.get("name"):
+            message += f" in the catalog {place}"
+        raise SpecError(message)
     return snapshot

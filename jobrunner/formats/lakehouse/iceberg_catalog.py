@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from uuid import UUID
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 from pyiceberg import manifest
 from pyiceberg.catalog import Catalog, load_catalog
 from pyiceberg.exceptions import (
@@ -33,6 +34,7 @@ from pyiceberg.table import Table as IcebergTable
 from pyiceberg.table import Transaction
 from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
+from pyiceberg.table.name_mapping import MappedField
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
@@ -69,7 +71,10 @@ RETRIES = "commit.retry.num-retries"
 
 _CATALOG_FILE = "catalog.db"
 _MARK = "jobrunner.job."  # Followed by the job id.
-_JOB, _OUTCOME, _TRANSACTION = "jobrunner.job", "jobrunner.outcome", "jobrunner.transaction"  # In a snapshot's summary.
+# The keys in a snapshot's summary.
+_JOB = "jobrunner.job"
+_OUTCOME = "jobrunner.outcome"
+_TRANSACTION = "jobrunner.transaction"
 _COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
 _REQUESTS_MAX = 16
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
@@ -94,7 +99,8 @@ def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str
     elif not is_local(catalog):
         properties = {"name": name, "uri": catalog}
     elif "/" in catalog:
-        properties = {"name": "default", "uri": f"sqlite:///{os.path.join(canonical_url(catalog), _CATALOG_FILE)}"}
+        path = os.path.join(canonical_url(catalog), _CATALOG_FILE)
+        properties = {"name": "default", "uri": f"sqlite:///{path}"}
     elif (configured := config.get_catalog_config(catalog)) is not None:
         values = {key: str(configured[key]) for key in _COPIED if key in configured}
         properties = {"name": catalog} | {key: value for key, value in values.items() if shown_url(value) == value}
@@ -116,7 +122,8 @@ def _with_absolute_paths(properties: dict[str, str]) -> dict[str, str]:
         path = os.path.realpath(path)
         properties = {"warehouse": os.path.dirname(path), **properties}
         properties |= {"type": "sql", "uri": f"{scheme}:///{path}{mark}{query}"}
-    if properties.get("type") == "sql" and is_local(warehouse := properties.get("warehouse", "://")):
+    warehouse = properties.get("warehouse")
+    if properties.get("type") == "sql" and warehouse is not None and is_local(warehouse):
         properties["warehouse"] = _location_of(canonical_url(url_of(warehouse)))
     return properties
 
@@ -140,7 +147,8 @@ class IcebergCatalog(Table):
     def _connect(self) -> Catalog:
         properties = dict(self.address.catalog)
         name = properties.pop("name")
-        configured = (trusted_config().get_catalog_config(name) or {}).get("uri")
+        own_config = trusted_config().get_catalog_config(name) or {}
+        configured = own_config.get("uri")
         if configured and not self.address.catalog_file and properties.get("uri", configured) != configured:
             raise SpecError(  # pyiceberg would send the credentials of one to the other.
                 f"the catalog {name} is at {shown_url(str(configured))} in this host's pyiceberg configuration, not at "
@@ -199,7 +207,8 @@ class IcebergCatalog(Table):
             raise SpecError(
                 f"Iceberg: found the table {self.address.name!r}, allowed in a SQL catalog: namespace.table"
             )
-        return canonical_url(f"{url_of(self.address.catalog['warehouse']).rstrip('/')}/{namespace}/{name}")
+        warehouse = url_of(self.address.catalog["warehouse"]).rstrip("/")
+        return canonical_url(f"{warehouse}/{namespace}/{name}")
 
     def check_new(self, layout: Layout) -> None:
         names = [field.name for field in layout.partition]
@@ -217,7 +226,8 @@ class IcebergCatalog(Table):
         transaction = self._read(
             lambda: self._catalog.create_table_transaction(name, schema, _location_of(location), spec)
         )
-        if reason := mismatch(list(layout.schema), list(_arrow_schema(transaction.table_metadata.schema()))):
+        created = _arrow_schema(transaction.table_metadata.schema())
+        if reason := mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
         self.commit(transaction, mark, added=files, removed=[])
 
@@ -225,10 +235,10 @@ class IcebergCatalog(Table):
         self, transaction: Transaction, mark: Mark, *, added: Sequence[DataFile], removed: Sequence[manifest.DataFile]
     ) -> None:
         """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
-        update = transaction.update_snapshot(
-            {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
-        )
-        with update.overwrite() if removed else update.fast_append() as snapshot:
+        summary = {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
+        update = transaction.update_snapshot(summary)
+        producer = update.overwrite() if removed else update.fast_append()
+        with producer as snapshot:
             snapshot.commit_uuid = mark.transaction
             if removed:
                 snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search, and deletes nothing.
@@ -263,7 +273,10 @@ def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
     schema = arrow_io.pyarrow_to_schema(layout.schema)
     fields = [
         IcebergPartitionField(
-            schema.find_field(field.column).field_id, 1_000 + number, parse_transform(field.transform), field.name
+            source_id=schema.find_field(field.column).field_id,
+            field_id=1_000 + number,
+            transform=parse_transform(field.transform),
+            name=field.name,
         )
         for number, field in enumerate(layout.partition)
     ]
@@ -306,15 +319,15 @@ class _IcebergSnapshot(Snapshot):
         index = DeleteFileIndex()
         for entry in self._live_entries(manifest.ManifestContent.DELETES):
             file = entry.data_file
-            is_equality = file.content == manifest.DataFileContent.EQUALITY_DELETES
-            if is_equality or file.file_format != manifest.FileFormat.PARQUET:
-                if is_equality:
-                    kind = "equality deletes"
-                else:
-                    kind = f"deletes in {file.file_format.name.title()} files"
+            unsupported = ""
+            if file.content == manifest.DataFileContent.EQUALITY_DELETES:
+                unsupported = "equality deletes"
+            elif file.file_format != manifest.FileFormat.PARQUET:
+                unsupported = f"deletes in {file.file_format.name.title()} files"
+            if unsupported:
                 raise SpecError(
-                    f"{self._address} has {kind}, which jobrunner cannot apply: compact the table first, and remove "
-                    "its dangling delete files"
+                    f"{self._address} has {unsupported}, which jobrunner cannot apply: compact the table first, and "
+                    "remove its dangling delete files"
                 )
             index.add_delete_file(entry, _partition_key(file))
         return index
@@ -327,14 +340,15 @@ class _IcebergSnapshot(Snapshot):
             if schema.find_field(number).initial_default is not None:
                 column = schema.find_column_name(number)
                 raise SpecError(f"{self._address} has a default value for {column}, which jobrunner cannot apply")
-        if mapping is None:
-            names = None
-        else:
+        names = None
+        if mapping is not None:
             names = dict(_mapped_names(mapping.root))
 
         def change(field: pa.Field) -> pa.Field:
             number = int(field_id(field) or 0)
-            return stored_as(field, None if names is None else names.get(number, []), number)
+            if names is None:
+                return stored_as(field, None, number)
+            return stored_as(field, names.get(number, []), number)
 
         files = []
         for entry in self._live_entries(manifest.ManifestContent.DATA):
@@ -365,10 +379,13 @@ class _IcebergSnapshot(Snapshot):
                     "values pyiceberg rounds to 32 bits: partition the table by a decimal or a string instead"
                 )
         return ScanFile(
-            url_of(file.file_path), file.file_size_in_bytes, file.record_count, defaults=constants,
+            url=url_of(file.file_path),
+            bytes=file.file_size_in_bytes,
+            records=file.record_count,
+            defaults=constants,
             position_deletes=tuple(sorted(url_of(one.file_path) for one in deletes)),
             listed_as=file.file_path if deletes else "",
-        )  # fmt: skip
+        )
 
     def layout(self, mode: Mode) -> Layout:
         table = self._table
@@ -386,11 +403,15 @@ class _IcebergSnapshot(Snapshot):
                 raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
         if mode in OVERWRITING and len(table.specs()) > 1:
-            files = self._live_files()
-        else:
-            files = []
-        earlier = {file.spec_id for file in files} - {table.spec().spec_id}
-        for field in (field for spec in sorted(earlier) for field in table.specs()[spec].fields):
+            self._check_earlier_partitionings(mode)
+        return Layout(encode_schema(_arrow_schema(table.schema())), tuple(partition), self.table_id)
+
+    def _check_earlier_partitionings(self, mode: Mode) -> None:
+        """Raise SpecError if `mode` cannot remove the files that were written with another partitioning."""
+        table = self._table
+        earlier = {file.spec_id for file in self._live_files()} - {table.spec().spec_id}
+        fields = [field for spec in sorted(earlier) for field in table.specs()[spec].fields]
+        for field in fields:
             if field.source_id not in table.schema().field_ids:
                 raise SpecError(
                     f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
@@ -401,7 +422,6 @@ class _IcebergSnapshot(Snapshot):
                 f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
                 "rewrite those files, or use mode overwrite"
             )
-        return Layout(encode_schema(_arrow_schema(table.schema())), tuple(partition), self.table_id)
 
     def outcome(self, job: JobId) -> Outcome | None:
         mark = self._table.properties.get(_MARK + job)
@@ -417,10 +437,9 @@ class _IcebergSnapshot(Snapshot):
 
     def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
         check_no_plugin(self._address, self._table.properties)
+        old = []
         if mode in OVERWRITING:
             old = self._live_files()
-        else:
-            old = []
         if mode == "overwrite_partitions":
             written = {_partition_record(file) for file in files}
             old = [file for file in old if file.partition in written]
@@ -450,13 +469,17 @@ def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[
         for path in _unbounded_columns(file.footer):
             statistics.column_aggregates.pop(ids[path], None)
         yield manifest.DataFile.from_args(
-            content=manifest.DataFileContent.DATA, file_path=f"{metadata.location.rstrip('/')}/{file.path}",
-            file_format=manifest.FileFormat.PARQUET, partition=_partition_record(file), file_size_in_bytes=file.bytes,
-            spec_id=metadata.default_spec_id, **statistics.to_serialized_dict(),
-        )  # fmt: skip
+            content=manifest.DataFileContent.DATA,
+            file_path=f"{metadata.location.rstrip('/')}/{file.path}",
+            file_format=manifest.FileFormat.PARQUET,
+            partition=_partition_record(file),
+            file_size_in_bytes=file.bytes,
+            spec_id=metadata.default_spec_id,
+            **statistics.to_serialized_dict(),
+        )
 
 
-def _unbounded_columns(footer: Any) -> Iterator[str]:
+def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:
     """Yield the columns for which a row group has values but no bounds, as Parquet omits those of long strings.
 
     pyiceberg would take the bounds of the other row groups for those of the file, and filters would skip it.
@@ -482,7 +505,7 @@ def _arrow_schema(schema: Schema) -> pa.Schema:
     return with_only_ids(schema.as_arrow())
 
 
-def _stored_value(value: Any) -> Any:
+def _stored_value(value: object) -> object:
     """Like `scan.stored_value`, for a value in a manifest."""
     if isinstance(value, Decimal):
         return str(value)
@@ -491,7 +514,7 @@ def _stored_value(value: Any) -> Any:
     return value
 
 
-def _mapped_names(fields: Sequence[Any]) -> Iterator[tuple[int, list[str]]]:
+def _mapped_names(fields: Sequence[MappedField]) -> Iterator[tuple[int, list[str]]]:
     for field in fields:
         yield field.field_id, list(field.names)
         yield from _mapped_names(field.fields)

@@ -11,7 +11,6 @@ import contextlib
 import io
 import os
 import re
-from typing import Any
 
 from pyiceberg.io import FileIO, InputFile, OutputFile
 
@@ -58,11 +57,11 @@ class _File(InputFile, OutputFile):
             return False
         return True
 
-    def open(self, seekable: bool = True) -> Any:
+    def open(self, seekable: bool = True) -> io.BytesIO:
         with open_input(url_of(self.location)) as file:
             return io.BytesIO(file.read())
 
-    def create(self, overwrite: bool = False) -> Any:
+    def create(self, overwrite: bool = False) -> io.BytesIO:
         if not overwrite and self.exists():
             raise FileExistsError(self.location)
         return _Buffer(url_of(self.location))

@@ -51,12 +51,14 @@ def trusted_catalog(address: Address, record_url: str) -> dict[str, str]:
     name = properties.setdefault("name", "default")
     uri = properties.get("uri", "")
     configured = trusted_config().get_catalog_config(name)
-    if address.catalog_file and uri == f"sqlite:///{address.catalog_file}" and _is_catalog(address.catalog_file):
+    file = address.catalog_file
+    if file and uri == f"sqlite:///{file}" and _is_catalog(file):
         return properties | {"type": "sql"}
     if configured is not None and uri in ("", configured.get("uri")):
         return {"name": name} | {key: str(configured[key]) for key in properties if key in configured}
     is_private = is_local(record_url) and not other_writers(record_url)
-    if is_private and (uri or "type" in properties) and "?" not in uri and not address.catalog_file:
+    has_location = uri or "type" in properties
+    if is_private and has_location and "?" not in uri and not file:
         return properties
     raise SpecError(
         f"{shown_url(record_url)} names the catalog {name!r} at {shown_url(uri) or 'no URI'}, and another user may "
@@ -68,8 +70,9 @@ def _is_catalog(path: str) -> bool:
     """Return False for an existing file that is not a SQLite catalog. pyiceberg would create its tables in it."""
     if not os.path.lexists(path):
         return True
+    uri = f"{Path(path).absolute().as_uri()}?mode=ro"
     try:
-        with contextlib.closing(sqlite3.connect(f"{Path(path).absolute().as_uri()}?mode=ro", uri=True)) as database:
+        with contextlib.closing(sqlite3.connect(uri, uri=True)) as database:
             names = [name for (name,) in database.execute("select name from sqlite_master where type = 'table'")]
     except sqlite3.OperationalError:  # It is locked or unreadable, which pyiceberg waits for or reports.
         return True

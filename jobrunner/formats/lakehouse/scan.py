@@ -3,6 +3,8 @@
 A split holds everything about its files, so tasks do not consult the table again and all read the same snapshot.
 """
 
+from __future__ import annotations
+
 import builtins
 import io
 import json
@@ -10,7 +12,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from itertools import accumulate
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -24,6 +26,9 @@ from jobrunner.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
 
 _NAMES = b"names"
 _BATCH_ROWS = 1 << 16
@@ -59,7 +64,7 @@ class Scan(msgspec.Struct, frozen=True):
         """The schema of the rows."""
         return pa.schema(map(_plain, self.stored_schema))
 
-    def select(self, columns: Sequence[str]) -> "Scan":
+    def select(self, columns: Sequence[str]) -> Scan:
         """Return a scan of some columns, or of all if `columns` is empty. Raises SpecError."""
         schema = self.stored_schema
         if missing := [name for name in columns if name not in schema.names]:
@@ -89,11 +94,13 @@ def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: S
 
 def stored_as(field: pa.Field, names: Sequence[str] | None, number: int | None = None) -> pa.Field:
     """Annotate a field with its id, if any, and its possible names in files without ids. None rejects such files."""
-    metadata = {_NAMES: json.dumps(names)} | ({} if number is None else {FIELD_ID: str(number)})
+    metadata = {_NAMES: json.dumps(names)}
+    if number is not None:
+        metadata[FIELD_ID] = str(number)
     return pa.field(field.name, field.type, metadata=metadata)
 
 
-def stored_value(value: pa.Scalar) -> Any:
+def stored_value(value: pa.Scalar) -> object:
     """Return a partition value as msgpack can store it: dates and times as integers, and decimals as text."""
     if pa.types.is_temporal(value.type):
         return value.value
@@ -102,7 +109,7 @@ def stored_value(value: pa.Scalar) -> Any:
     return value.as_py()
 
 
-def pack_deletions(is_kept: np.ndarray[Any, Any]) -> bytes:
+def pack_deletions(is_kept: npt.NDArray[np.bool_]) -> bytes:
     """Return a compressed bitmap of the deleted rows. Rows after its end are kept."""
     return zlib.compress(np.packbits(~is_kept).tobytes())
 
@@ -116,12 +123,15 @@ def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iter
     A split is named after its first file and `name`, the snapshot. Raises SpecError.
     """
     scan.check_decodable()
-    open_bytes = 0 if tasks else _OPEN_BYTES
+    open_bytes = _OPEN_BYTES
     if tasks:
-        split_bytes = max(1, -(-sum(file.bytes for file in scan.files) // tasks))
+        total_bytes = sum(file.bytes for file in scan.files)
+        split_bytes = max(1, -(-total_bytes // tasks))
+        open_bytes = 0
 
     def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
-        data = msgspec.msgpack.encode(_Split(Scan(scan.encoded_schema, files), shard, shards, bool(tasks)))
+        own = _Split(Scan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=bool(tasks))
+        data = msgspec.msgpack.encode(own)
         if len(files) > 1:
             more = f" and {len(files) - 1} more"
         elif shards > 1:
@@ -137,8 +147,10 @@ def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iter
             yield split(group)
             group = []
             filled = 0
-        if (shards := round(file.bytes / split_bytes)) > 1:
-            yield from (split([file], shard, shards) for shard in range(shards))
+        shards = round(file.bytes / split_bytes)
+        if shards > 1:
+            for shard in range(shards):
+                yield split([file], shard, shards)
         else:
             group.append(file)
             filled += max(file.bytes, open_bytes)
@@ -182,14 +194,18 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterato
         stored = list(source.schema_arrow)
         if file.records not in (0, footer.num_rows):
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
-        found = [None if field.name in file.constants else _find(field, stored) for field in fields]
-        names = [None if number is None else stored[number].name for number in found]
+        names = {}  # The file's name for each column that is read from it.
+        for field in fields:
+            if field.name not in file.constants and (number := _find(field, stored)) is not None:
+                names[field.name] = stored[number].name
         constants = file.defaults | file.constants
-        for row, batch in _batches(source, [name for name in names if name is not None], split):
-            columns = [
-                _constant(constants.get(field.name), kind, len(batch)) if name is None else _conform(batch[name], field)
-                for field, kind, name in zip(fields, schema.types, names, strict=True)
-            ]
+        for row, batch in _batches(source, list(names.values()), split):
+            columns = []
+            for field, kind in zip(fields, schema.types, strict=True):
+                if field.name in names:
+                    columns.append(_conform(batch[names[field.name]], field))
+                else:
+                    columns.append(_constant(constants.get(field.name), kind, len(batch)))
             yield _without(pa.RecordBatch.from_arrays(columns, schema=schema), deleted, row)
 
 
@@ -199,37 +215,45 @@ def _batches(source: pq.ParquetFile, columns: list[str], split: _Split) -> Itera
     calendar = ParquetCalendar(source)
     starts = [0, *accumulate(source.metadata.row_group(group).num_rows for group in range(groups))]
     if split.cuts_groups and groups < split.shards:
-        first, end = (starts[-1] * shard // split.shards for shard in (split.shard, split.shard + 1))
+        first = starts[-1] * split.shard // split.shards
+        end = starts[-1] * (split.shard + 1) // split.shards
     else:
-        first, end = (starts[groups * shard // split.shards] for shard in (split.shard, split.shard + 1))
+        first = starts[groups * split.shard // split.shards]
+        end = starts[groups * (split.shard + 1) // split.shards]
     for group, row in enumerate(starts[:-1]):
-        if row < end and starts[group + 1] > first:
-            for batch in source.iter_batches(_BATCH_ROWS, [group], columns, use_threads=False):
-                if (start := max(row, first)) < (stop := min(row + len(batch), end)):
-                    yield start, calendar.restore(batch).slice(start - row, stop - start)
-                if (row := row + len(batch)) >= end:
-                    break
+        if row >= end or starts[group + 1] <= first:
+            continue
+        for batch in source.iter_batches(_BATCH_ROWS, [group], columns, use_threads=False):
+            start = max(row, first)
+            stop = min(row + len(batch), end)
+            if start < stop:
+                yield start, calendar.restore(batch).slice(start - row, stop - start)
+            row += len(batch)
+            if row >= end:
+                break
 
 
 def _open(url: str) -> Any:
     return io.BufferedReader(open_input(url))  # Arrow does not repeat a short read.
 
 
-def _deleted_rows(file: ScanFile) -> np.ndarray[Any, Any]:
+def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
     """Return the positions of a file's deleted rows, in ascending order."""
     if file.deletion_vector:
-        return np.flatnonzero(np.unpackbits(np.frombuffer(zlib.decompress(file.deletion_vector), np.uint8)))
+        bitmap = np.frombuffer(zlib.decompress(file.deletion_vector), np.uint8)
+        return np.flatnonzero(np.unpackbits(bitmap))
     positions = [np.empty(0, np.int64)]
     for url in file.position_deletes:
         import pyarrow.compute as pc
 
         with _open(url) as stream:
             for batch in pq.ParquetFile(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
-                positions.append(batch["pos"].filter(pc.equal(batch["file_path"], file.listed_as)).to_numpy())
+                is_own = pc.equal(batch["file_path"], file.listed_as)
+                positions.append(batch["pos"].filter(is_own).to_numpy())
     return np.sort(np.concatenate(positions))
 
 
-def _without(batch: pa.RecordBatch, deleted: np.ndarray[Any, Any], first_row: int) -> pa.RecordBatch:
+def _without(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_row: int) -> pa.RecordBatch:
     start, end = np.searchsorted(deleted, [first_row, first_row + len(batch)])
     if start == end:
         return batch
@@ -247,7 +271,9 @@ def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
         return pa.nulls(rows, kind)
     if isinstance(kind, pa.BaseExtensionType):
         return pa.ExtensionArray.from_storage(kind, _constant(value, kind.storage_type, rows))
-    return pa.repeat(pa.scalar(Decimal(value) if pa.types.is_decimal(kind) else value, kind), rows)
+    if pa.types.is_decimal(kind):
+        value = Decimal(value)
+    return pa.repeat(pa.scalar(value, kind), rows)
 
 
 def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
@@ -279,11 +305,13 @@ def _conform(array: pa.Array, field: pa.Field) -> pa.Array:
             return array
         return array.cast(kind)
     if pa.types.is_struct(kind) and pa.types.is_struct(found):
-        numbers = [_find(child, children(found)) for child in inner]
-        columns = [
-            pa.nulls(len(array), _plain(child).type) if number is None else _conform(array.field(number), child)
-            for child, number in zip(inner, numbers, strict=True)
-        ]
+        columns = []
+        for child in inner:
+            number = _find(child, children(found))
+            if number is None:
+                columns.append(pa.nulls(len(array), _plain(child).type))
+            else:
+                columns.append(_conform(array.field(number), child))
         return pa.StructArray.from_arrays(columns, fields=list(kind), mask=array.is_null())
     if pa.types.is_map(kind) and pa.types.is_map(found):
         columns = [_conform(array.values.field(number), child) for number, child in enumerate(inner)]

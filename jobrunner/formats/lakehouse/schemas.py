@@ -11,10 +11,17 @@ import pyarrow as pa
 FIELD_ID = b"PARQUET:field_id"
 
 _WIDER = {
-    pa.large_string(): pa.string(), pa.string_view(): pa.string(), pa.large_binary(): pa.binary(),
-    pa.binary_view(): pa.binary(), pa.uint8(): pa.int16(), pa.uint16(): pa.int32(), pa.uint32(): pa.int64(),
-    pa.uint64(): pa.decimal128(20, 0), pa.float16(): pa.float32(), pa.date64(): pa.date32(),
-}  # fmt: skip
+    pa.large_string(): pa.string(),
+    pa.string_view(): pa.string(),
+    pa.large_binary(): pa.binary(),
+    pa.binary_view(): pa.binary(),
+    pa.uint8(): pa.int16(),
+    pa.uint16(): pa.int32(),
+    pa.uint32(): pa.int64(),
+    pa.uint64(): pa.decimal128(20, 0),
+    pa.float16(): pa.float32(),
+    pa.date64(): pa.date32(),
+}
 _IN_BOTH = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
 _DIGITS_MAX = 38
 
@@ -76,7 +83,9 @@ def new_table_schema(schema: pa.Schema, format: str) -> pa.Schema:
         return pa.field(field.name, _stored_type(field.type, format), field.nullable)
 
     fields = [rebuild(field, change) for field in schema]
-    return pa.schema(_numbered(fields, count(1)) if format == "iceberg" else fields)
+    if format == "iceberg":
+        fields = _numbered(fields, count(1))
+    return pa.schema(fields)
 
 
 def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
@@ -111,7 +120,8 @@ def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
     """
     seen: dict[str, str] = {}
     for path, field in walk(list(schema)):
-        if (other := seen.setdefault(path.lower(), path)) != path:
+        other = seen.setdefault(path.lower(), path)
+        if other != path:
             return f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
         if field.type in (pa.null(), pa.struct([])):
             if is_final:
@@ -146,7 +156,8 @@ def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str
             return f"its column {path!r} must not be null"
         if ours is None:
             continue
-        if ours.type.id != field.type.id or (not field.type.num_fields and ours.type != field.type):
+        is_leaf = not field.type.num_fields
+        if ours.type.id != field.type.id or (is_leaf and ours.type != field.type):
             return f"its column {path!r} has the type {field.type}, not {ours.type}"
         if field_id(ours) != field_id(field):
             return f"its column {path!r} has another field id"

@@ -44,7 +44,8 @@ class Address(msgspec.Struct, frozen=True, omit_defaults=True):
         uri = self.catalog.get("uri", "")
         if not uri.startswith("sqlite"):
             return ""
-        return uri.partition(":///")[2].partition("?")[0]
+        _, _, rest = uri.partition(":///")
+        return rest.partition("?")[0]
 
 
 class PartitionField(msgspec.Struct, frozen=True):
@@ -63,7 +64,9 @@ class PartitionField(msgspec.Struct, frozen=True):
         name, _, argument = self.transform.rstrip("]").partition("[")
         if name == "identity":
             return self.column
-        return f"{name}({argument + ', ' if argument else ''}{self.column})"
+        if argument:
+            return f"{name}({argument}, {self.column})"
+        return f"{name}({self.column})"
 
 
 class Layout(msgspec.Struct, frozen=True):

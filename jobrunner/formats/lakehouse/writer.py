@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 from datetime import date
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -27,11 +27,15 @@ from jobrunner.storage.urls import shown_url
 
 # The sources that each transform takes. Directory names can hold only text, integers and dates.
 _SOURCES = {
-    "identity": ("string", "integer", "date32"), "void": ("string", "integer", "date32", "timestamp"),
-    "truncate": ("string", "integer"), "hour": ("timestamp",),
-    **dict.fromkeys(("year", "month", "day"), ("date32", "timestamp")),
+    "identity": ("string", "integer", "date32"),
+    "void": ("string", "integer", "date32", "timestamp"),
+    "truncate": ("string", "integer"),
+    "hour": ("timestamp",),
+    "year": ("date32", "timestamp"),
+    "month": ("date32", "timestamp"),
+    "day": ("date32", "timestamp"),
     "bucket": ("string", "integer", "date32", "timestamp", "binary"),
-}  # fmt: skip
+}
 _SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp": "datetimes", "binary": "bytes"}
 
 
@@ -42,15 +46,15 @@ def plan_layout(target: Target, declared: pa.Schema | None) -> Target:
     """Complete a target that has the user's partitioning and an existing table's layout. Raises SpecError."""
     address = target.address
     layout = target.layout
-    if declared is None:
-        stored = None
-    else:
+    stored = None
+    if declared is not None:
         stored = new_table_schema(declared, address.kind)
     if layout is None and stored is not None:
         layout = _new_layout(stored, target)
     elif layout is not None:
         if target.partition not in ((), layout.partition):
-            found, own = (", ".join(map(str, one)) or "none" for one in (target.partition, layout.partition))
+            found = ", ".join(map(str, target.partition))
+            own = ", ".join(map(str, layout.partition)) or "none"
             raise SpecError(f"partition_by: found {found}, allowed: the partitioning of {address}, which is {own}")
         if stored is not None and (reason := mismatch(_without_ids(stored), _without_ids(layout.schema))):
             raise SpecError(f"schema: it does not fit {address}, because {reason}")
@@ -58,7 +62,9 @@ def plan_layout(target: Target, declared: pa.Schema | None) -> Target:
             raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
         if address.kind == "delta":
             check_partition_names(str(address), [field.column for field in layout.partition])
-    partition = layout.partition if layout else target.partition
+    partition = target.partition
+    if layout is not None:
+        partition = layout.partition
     if target.mode == "overwrite_partitions" and not partition:
         state = "does not exist, and partition_by is empty"
         if target.layout:
@@ -138,8 +144,10 @@ def _transformed(column: pa.Array, transform: str) -> pa.Array:
     from pyiceberg import transforms, types
 
     kind = column.type
-    source: Any = types.StringType() if pa.types.is_string(column.type) else types.LongType()
-    if pa.types.is_timestamp(kind):
+    source: types.IcebergType = types.LongType()
+    if pa.types.is_string(kind):
+        source = types.StringType()
+    elif pa.types.is_timestamp(kind):
         source = types.TimestampType()
         column = column.view(pa.int64())
     elif pa.types.is_date32(kind):
@@ -168,11 +176,13 @@ def written_layout(target: Target, schemas: Iterable[str]) -> Layout:
     """Return the layout of a job's files, given their `OutputFile.schema`. Raises SpecError."""
     if target.layout is not None:
         return target.layout
-    types = max((json.loads(schema) for schema in schemas if schema.startswith("{")), key=len, default=None)
+    row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]
+    types = max(row_types, key=len, default=None)
     if not types:
         fix = f"pass schema= to {target.address.kind.title()}()"
         raise SpecError(f"{target.address} cannot be created: the job has no rows, so the columns are unknown: {fix}")
-    return _new_layout(new_table_schema(pa.schema(list(arrow_type(types))), target.address.kind), target)
+    inferred = pa.schema(list(arrow_type(types)))
+    return _new_layout(new_table_schema(inferred, target.address.kind), target)
 
 
 def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: int, records: int) -> DataFile:
@@ -191,10 +201,9 @@ def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: 
         raise CorruptData(
             f"{shown_url(url)} is not the file of {size} bytes and {records} rows that was written", url=url
         )
-    if kind == "delta":
+    omitted = []
+    if kind == "delta":  # It stores partition values only in the log.
         omitted = [field.column for field in layout.partition]
-    else:
-        omitted = []
     expected = [field for field in schema if field.name not in omitted]
     if reason := mismatch(list(footer.schema.to_arrow_schema()), expected):
         raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
@@ -205,7 +214,7 @@ def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: 
     return DataFile(path, size, tuple(values), footer)
 
 
-def _parsed(text: str | None, kind: pa.DataType) -> Any:
+def _parsed(text: str | None, kind: pa.DataType) -> str | int | date | None:
     if text is None or pa.types.is_string(kind):
         return text
     if pa.types.is_date32(kind):

@@ -74,12 +74,17 @@ def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
         filesystem, path = open_filesystem(url)
         filesystem.invalidate_cache()
         found: dict[str, dict[str, object]] = {}
-        for match in filesystem.glob(path) if glob.has_magic(path) else [path]:
+        matches = [path]
+        if glob.has_magic(path):
+            matches = filesystem.glob(path)
+        for match in matches:
             found |= filesystem.find(match, detail=True)
         files = {name: stat_info(info, url) for name, info in found.items()}
     for name, file in files.items():
-        has_version = file.etag or file.mtime_ns > 0
-        yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}" if has_version else _unknown()
+        if file.etag or file.mtime_ns > 0:
+            yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}"
+        else:
+            yield name.encode(), _unknown()
 
 
 def _unknown() -> str:

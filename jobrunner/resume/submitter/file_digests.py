@@ -15,7 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-_FILES_MAX, _BYTES_MAX = 200, 4 << 20  # Of a small package. The second also applies to a single file.
+# The limits of a small package. The second also applies to a single file.
+_FILES_MAX = 200
+_BYTES_MAX = 4 << 20
 _IMPORT = re.compile(rb"\n[ \t]*(?:import|from) +([A-Za-z_]\w*)(?=[.,;]| +(?:import|as)\b| *[#\r\n])")
 
 
@@ -48,10 +50,7 @@ def package_digest(name: str) -> PackageDigest:
         else:
             files = [spec.origin or ""]
         if len(files) > _FILES_MAX or sum(map(os.path.getsize, files)) > _BYTES_MAX:
-            records = (record for root in roots or files for record in _direct_records(os.path.dirname(root)))
-            own = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)
-            lines = sorted(line for record in records for line in own.findall(record))
-            return PackageDigest(_hash(*lines) if lines else "")
+            return PackageDigest(_recorded_digest(name, roots or files))
         contents = {path: Path(path).read_bytes() for path in sorted(files)}
     except (ImportError, ValueError, OSError):  # The module has no files, or they are in an archive.
         return PackageDigest()
@@ -60,6 +59,18 @@ def package_digest(name: str) -> PackageDigest:
     site = os.path.dirname((roots or files)[0])
     installed = (one for one in sorted(imports) if os.path.isdir(f"{site}/{one}") or os.path.isfile(f"{site}/{one}.py"))
     return PackageDigest(_hash(*contents.values()), tuple(installed))
+
+
+def _recorded_digest(name: str, roots: list[str]) -> str:
+    """Hash the checksums that the installer recorded for a package, or return "" if it comes from an index."""
+    own = re.compile(rb"^%b[/.].*sha256=.*" % re.escape(name.encode()), re.MULTILINE)
+    lines = []
+    for root in roots:
+        for record in _direct_records(os.path.dirname(root)):
+            lines += own.findall(record)
+    if not lines:
+        return ""
+    return _hash(*sorted(lines))
 
 
 def _hash(*contents: bytes) -> str:

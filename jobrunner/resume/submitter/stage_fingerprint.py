@@ -41,7 +41,9 @@ from jobrunner.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot
 from jobrunner.spec.params import Params
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
-_TEXTS_MAX, _TEXT_CHARS_MAX = 500, 20_000  # Larger collections and longer strings are not searched for file names.
+# Larger collections and longer strings are not searched for file names.
+_TEXTS_MAX = 500
+_TEXT_CHARS_MAX = 20_000
 _WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
 _ALWAYS_USED = frozenset({"codecs", "_codecs", "copyreg"})  # Python itself reads their registries.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
@@ -83,7 +85,8 @@ class JobFingerprinter:
         try:
             return _StageSnapshot(self, functions, others).result()
         except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
-            return CodeFingerprint({}, [f"the code cannot be inspected ({type(error).__name__})"], (), False)
+            doubt = f"the code cannot be inspected ({type(error).__name__})"
+            return CodeFingerprint(parts={}, doubts=[doubt], variables=(), uses_position=False)
 
     def class_names(self) -> list[str]:
         """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
@@ -109,7 +112,8 @@ class JobFingerprinter:
 
     def may_be_seeded(self) -> bool:
         """Return False if the program has certainly not seeded a global random number generator."""
-        sources = [module.source for module in self.bundle.modules] + [*map(str.encode, self.bundle.texts.values())]
+        sources = [module.source for module in self.bundle.modules]
+        sources += [text.encode() for text in self.bundle.texts.values()]
         if self.snapshot.is_own("__main__"):
             try:
                 with open(vars(sys.modules["__main__"])["__file__"], "rb") as file:
@@ -120,19 +124,22 @@ class JobFingerprinter:
 
     def packages(self, names: Iterable[str]) -> dict[str, str]:
         """Return the digests of these installed packages, and of those that the small ones import."""
-        found = dict[str, str]()
+        found: dict[str, str] = {}
         unread = list(names)
         for name in unread:
-            if name not in found and name not in sys.stdlib_module_names and name not in ("jobrunner", ""):
-                if name not in self._packages:
-                    self._packages[name] = package_digest(name)
-                found[name] = self._packages[name].digest
-                unread += self._packages[name].imports
+            if name in found or name in sys.stdlib_module_names or name in ("jobrunner", ""):
+                continue
+            if name not in self._packages:
+                self._packages[name] = package_digest(name)
+            found[name] = self._packages[name].digest
+            unread += self._packages[name].imports
         return found
 
 
 def _field_names(kind: type) -> list[str]:
-    return list(getattr(kind, "_fields" if issubclass(kind, tuple) else "__dataclass_fields__", ()))
+    if issubclass(kind, tuple):
+        return list(getattr(kind, "_fields", ()))
+    return list(getattr(kind, "__dataclass_fields__", ()))
 
 
 # --- top-level statements --------------------------------------------------------------------------------------------
@@ -157,9 +164,9 @@ def _statements(source: bytes) -> list[_Statement]:
 
 
 def _statement(statement: ast.stmt) -> _Statement:
-    binds = set[str]()
-    calls = set[str]()
-    modifies = set[str]()
+    binds: set[str] = set()
+    calls: set[str] = set()
+    modifies: set[str] = set()
     nodes: list[ast.AST] = [statement]
     for node in nodes:
         match node:
@@ -180,7 +187,7 @@ def _statement(statement: ast.stmt) -> _Statement:
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
                 modifies.add(_root(node))
         nodes += ast.iter_child_nodes(node)
-    return _Statement(statement, frozenset(binds), frozenset(calls), frozenset(modifies))
+    return _Statement(statement, binds=frozenset(binds), calls=frozenset(calls), modifies=frozenset(modifies))
 
 
 def _root(node: ast.expr) -> str:
@@ -197,16 +204,15 @@ def _root(node: ast.expr) -> str:
 def _called(node: ast.expr) -> str:
     """Return `c` for `a.b.c(...)`, and for the decorator `a.b.c`."""
     if isinstance(node, ast.Call):
-        function = node.func
-    else:
-        function = node
-    return str(getattr(function, "attr", None) or getattr(function, "id", ""))
+        node = node.func
+    return str(getattr(node, "attr", None) or getattr(node, "id", ""))
 
 
 def _passed_globals(code: CodeType) -> Iterator[str]:
     """Yield the globals that the code uses as a whole, and not just to read an attribute."""
     for one in nested_code(code):
-        for load, following in pairwise(each for each in dis.get_instructions(one) if each.opname != "EXTENDED_ARG"):
+        instructions = (each for each in dis.get_instructions(one) if each.opname != "EXTENDED_ARG")
+        for load, following in pairwise(instructions):
             if load.opname == "LOAD_GLOBAL" and following.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
                 yield load.argval
 
@@ -222,7 +228,7 @@ def _hints(function: Any) -> dict[str, Any]:
     return typing.get_type_hints(getattr(function, "func", function), include_extras=True)
 
 
-def _package_of(value: Any) -> str:
+def _package_of(value: object) -> str:
     """Return the top-level module that defines a module, function, class or instance."""
     if isinstance(value, ModuleType):
         return value.__name__.partition(".")[0]
@@ -289,8 +295,9 @@ class _StageSnapshot(JobSnapshot):
         namespace = function.__globals__
         modules = {name: namespace[name] for name in global_names(code) if isinstance(namespace.get(name), ModuleType)}
         modules = {name: value for name, value in modules.items() if self.is_own(value.__name__)}
-        for name in modules.keys() & _passed_globals(code) if modules else ():  # The callee may read any attribute.
-            self._add_globals(modules[name].__name__, list(vars(modules[name])))
+        if modules:  # Disassembling is slow.
+            for name in modules.keys() & _passed_globals(code):  # The callee may read any attribute.
+                self._add_globals(modules[name].__name__, list(vars(modules[name])))
         if "__doc__" in global_names(code):
             self._add_value(module.__doc__, (module.__name__, "__doc__"))
 
@@ -298,12 +305,14 @@ class _StageSnapshot(JobSnapshot):
         """Also add the globals in annotations that are strings, which libraries evaluate to convert data."""
         is_new = id(kind) not in self.class_numbers
         super()._add_class(kind)
-        if is_new and self.is_own(kind.__module__) and isinstance(hints := vars(kind).get("__annotations__"), dict):
-            words = re.findall(r"\w+", repr([*hints.values()]))
-            namespace = vars(sys.modules[kind.__module__])
-            words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
-            self.names |= dict.fromkeys(words)
-            self._add_globals(kind.__module__, words)
+        hints = vars(kind).get("__annotations__")
+        if not is_new or not self.is_own(kind.__module__) or not isinstance(hints, dict):
+            return
+        words = re.findall(r"\w+", repr([*hints.values()]))
+        namespace = vars(sys.modules[kind.__module__])
+        words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
+        self.names |= dict.fromkeys(words)
+        self._add_globals(kind.__module__, words)
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
         """Unlike a whole job's snapshot, tell `eval(text)` from `model.eval()`."""
@@ -331,10 +340,10 @@ class _StageSnapshot(JobSnapshot):
         self._skipped = []
         for value, (number, name) in skipped:
             kind = self.classes[int(number)]
-            is_foreign = has_foreign_metaclass(kind) or not all(
-                self.is_own(one.__module__) for one in kind.__mro__[:-1]
-            )
-            if is_dynamic or is_foreign or name in self.names or name in _HOOKS or name.startswith("__"):
+            has_own_bases = all(self.is_own(one.__module__) for one in kind.__mro__[:-1])
+            is_foreign = has_foreign_metaclass(kind) or not has_own_bases
+            is_called = name in self.names or name in _HOOKS or name.startswith("__")
+            if is_dynamic or is_foreign or is_called:
                 super()._add_value(value, (number, name))
             else:
                 self._skipped.append((value, (number, name)))
@@ -342,13 +351,15 @@ class _StageSnapshot(JobSnapshot):
 
     def _add_unpickled(self) -> bool:
         """If the code loads a pickle, add the classes and functions that it may name. Return whether any is new."""
+        has_unpickler = _UNPICKLERS & (self._packages | self._imported)
+        if not has_unpickler or not self.names.keys() & {"load", "loads", "Unpickler"}:
+            return False
         count = len(self._values)
-        if _UNPICKLERS & (self._packages | self._imported) and self.names.keys() & {"load", "loads", "Unpickler"}:
-            for module in sorted({*self._job.statements, *self._job.snapshot.modules} & sys.modules.keys()):
-                for name, value in list(vars(sys.modules[module]).items()):
-                    is_defined = isinstance(value, type | FunctionType) and value.__module__ == module
-                    if is_defined and id(value) not in self._other_methods:
-                        self._add_value(value, (module, name))
+        for module in sorted({*self._job.statements, *self._job.snapshot.modules} & sys.modules.keys()):
+            for name, value in list(vars(sys.modules[module]).items()):
+                is_defined = isinstance(value, type | FunctionType) and value.__module__ == module
+                if is_defined and id(value) not in self._other_methods:
+                    self._add_value(value, (module, name))
         return len(self._values) > count
 
     def _add_statements(self) -> bool:
@@ -376,7 +387,7 @@ class _StageSnapshot(JobSnapshot):
         namespace = vars(sys.modules[module])
         for name in namespace.keys() & (statement.calls | statement.modifies):
             value = namespace[name]
-            package = _package_of(namespace[name])
+            package = _package_of(value)
             if self.is_own(package) and name in statement.calls and isinstance(value, FunctionType | ModuleType):
                 return True  # A function of the job may configure anything.
             if self._may_use(package) and (callable(value) or isinstance(value, ModuleType)):
@@ -397,7 +408,8 @@ class _StageSnapshot(JobSnapshot):
         self._included[statement] = module
         nodes = list(ast.walk(statement.node))
         names = [node.id for node in nodes if isinstance(node, ast.Name)]
-        self.names |= dict.fromkeys([*names, *(node.attr for node in nodes if isinstance(node, ast.Attribute))])
+        attributes = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
+        self.names |= dict.fromkeys([*names, *attributes])
         self._add_globals(module, names)
 
     def _files_read(self, module: str, statement: _Statement) -> Iterator[str]:
@@ -471,7 +483,8 @@ class _StageSnapshot(JobSnapshot):
     def _label(self, kind: type) -> str:
         if id(kind) not in self._labels:
             name = f"{kind.__module__}.{kind.__qualname__}"
-            self._labels[id(kind)] = name + "'" * sum(label.rstrip("'") == name for label in self._labels.values())
+            namesakes = sum(label.rstrip("'") == name for label in self._labels.values())
+            self._labels[id(kind)] = name + "'" * namesakes
         return self._labels[id(kind)]
 
     def _name(self, place: Place) -> str:
@@ -497,9 +510,8 @@ class _StageSnapshot(JobSnapshot):
             included = [ast.dump(one.node) for one in self._job.statements[module] if one in self._included]
             parts[f"a top-level statement of {module}"] = digest(included)
         for statement, module in self._included.items():
-            parts |= {
-                f"the file {os.path.relpath(path)!a}": file_digest(path) for path in self._files_read(module, statement)
-            }
+            for path in self._files_read(module, statement):
+                parts[f"the file {os.path.relpath(path)!a}"] = file_digest(path)
         parts |= self._module_parts()
         if not {"import_module", "__import__"}.isdisjoint(self.names):
             self._doubts.append("the code imports modules by computed names")
@@ -507,7 +519,9 @@ class _StageSnapshot(JobSnapshot):
         parts["the environment variables that the code reads"] = digest(variables)
         documented = (*self._functions.values(), *self.classes)
         docstrings = {one.__doc__ for one in documented if isinstance(one.__doc__, str)}
-        texts = frozenset(self._texts - docstrings if may_read_unseen(self._packages, self.names) else ())
+        texts: frozenset[str] = frozenset()
+        if may_read_unseen(self._packages, self.names):
+            texts = frozenset(self._texts - docstrings)
         return CodeFingerprint(
             parts=parts, doubts=self._doubts, variables=variables, uses_position="attempt_id" in self.names, texts=texts
         )
@@ -522,7 +536,8 @@ class _StageSnapshot(JobSnapshot):
         shipped = {module.name for module in self._job.bundle.modules}
         for name in sorted(self._imported):
             if name in shipped and name not in sys.modules:
-                parts[f"module {name}"] = self.fingerprint(list(code_of_unimported(name)[0])[:1]).hex()
+                codes, _ = code_of_unimported(name)
+                parts[f"module {name}"] = self.fingerprint(list(codes)[:1]).hex()
             elif name not in shipped and "." not in name and not self.is_own(name):
                 self._packages.add(name)
         parts |= {f"package {name}": value for name, value in sorted(self._job.packages(self._packages).items())}
@@ -540,14 +555,20 @@ class _StageSnapshot(JobSnapshot):
             return ("TZ",)
         codes = set(self.codes)
         found = {name for one in self._functions.values() if one.__code__ in codes for name in looked_up(one)}
-        unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
-        texts: list[Any] = [one.value for one in self._values.values()]
-        texts += [constant for code in (*codes, *unimported) for constant in code.co_consts]
-        texts += [node.value for one in self._included for node in ast.walk(one.node) if isinstance(node, ast.Constant)]
-        texts += [
-            item for one in texts if type(one) in (tuple, list, set, frozenset, dict) for item in islice(one, 1_000)
-        ]
-        words = {word for text in texts if type(text) is str for word in re.findall(r"\w+", text[:1_000])}
+        words = self._words_in_strings(codes)
         prefixes = tuple(word for word in words if word.endswith("_") and word.strip("_"))
         named = [name for name in os.environ if name in words or name.startswith(prefixes)]
         return tuple(sorted({"TZ", *filter(None, found), *named} - {"_"}))
+
+    def _words_in_strings(self, codes: set[CodeType]) -> set[str]:
+        """Return the words in the strings that the stage reaches, or that are constants of its code."""
+        unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
+        values: list[Any] = [one.value for one in self._values.values()]
+        for code in (*codes, *unimported):
+            values += code.co_consts
+        for statement in self._included:
+            values += [node.value for node in ast.walk(statement.node) if isinstance(node, ast.Constant)]
+        collections = [value for value in values if type(value) in (tuple, list, set, frozenset, dict)]
+        for collection in collections:
+            values += islice(collection, 1_000)
+        return {word for text in values if type(text) is str for word in re.findall(r"\w+", text[:1_000])}

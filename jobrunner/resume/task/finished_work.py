@@ -104,17 +104,23 @@ class _Attempt(TaskStorage):
         self._resume = resume
         self._progress = progress
         self._local = run.finished if resume.bytes_max else ()
-        self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key) if resume.checkpoint else None
+        self._checkpoint: Store | None = None
+        if resume.checkpoint:
+            self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
         self._environment = environment_of(resume.variables)
         self._writers: list[tuple[str, OutputWriter]] = []  # Of its output files, each with the name of its output.
         self._files: dict[str, str | _Copy] = {}  # The local path or the copy of each output file, by name.
+        self._side_partitions = 0
+        self._schemas = dict(run.start.schemas)
         stage = plan.find_stage(run.start.attempt.stage)
-        self._side_partitions = stage.side_partitions if stage else 0
-        self._schemas = run.start.schemas | ({stage.output: run.start.schema} if stage and run.start.schema else {})
+        if stage is not None:
+            self._side_partitions = stage.side_partitions
+            if run.start.schema:
+                self._schemas[stage.output] = run.start.schema
 
     def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
         stage = self._start.attempt.stage
-        marks = dict[str, int]()
+        marks: dict[str, int] = {}
         for find in self._sources():
             try:
                 store, record = find()
@@ -187,12 +193,14 @@ class _Attempt(TaskStorage):
             raise _NotReusable("their record is damaged")
         variables = {_VARIABLE + name for one in resume.fingerprints if one.stage == stage for name in one.variables}
         for name, value in resume.environments[record.environment].items():
-            if self._environment.values.get(name) != value and (name in variables or not name.startswith(_VARIABLE)):
+            is_used = name in variables or not name.startswith(_VARIABLE)
+            if is_used and self._environment.values.get(name) != value:
                 raise _NotReusable(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
             if opened_files.file_version(path) != version:
-                is_named = len(resume.reusable[stage]) <= _NAMING_TASKS_MAX
-                raise _NotReusable(f"the file {path!r} changed" if is_named else "a file that the code opens changed")
+                if len(resume.reusable[stage]) > _NAMING_TASKS_MAX:
+                    raise _NotReusable("a file that the code opens changed")
+                raise _NotReusable(f"the file {path!r} changed")
         return store, record
 
     @contextlib.contextmanager
@@ -228,7 +236,9 @@ class _Attempt(TaskStorage):
         digests = []
         for edge, outputs in zip(self._start.inputs, self._run.outputs, strict=True):
             of_edge = msgspec.msgpack.decode(outputs.read(), type=MapOutputs).digest
-            digests.append(of_edge[edge.share.first : edge.share.last] if edge.share else of_edge)
+            if edge.share:
+                of_edge = of_edge[edge.share.first : edge.share.last]
+            digests.append(of_edge)
         return digest(digests, [edge.share and edge.share.reducer for edge in self._start.inputs])
 
     # --- copying ---
@@ -267,10 +277,9 @@ class _Attempt(TaskStorage):
             copy.unlink(missing_ok=True)
 
     def _copy_parts(self, store: Store, record: FinishedTask, files: list[OutputFile]) -> list[OutputFile]:
-        if any(
-            _is_narrow(schema, [one for one in files if one.output == name]) for name, schema in self._schemas.items()
-        ):
-            raise _NotReusable("other parts have wider column types")
+        for output_name, schema in self._schemas.items():
+            if _is_narrow(schema, [file for file in files if file.output == output_name]):
+                raise _NotReusable("other parts have wider column types")
         with self.open_attempt(self._plan, self._start) as output:
             for file, kept in zip(files, record.parts, strict=True):
                 writer = output.create(self._renumbered(file), file.output)
@@ -311,7 +320,10 @@ class _Attempt(TaskStorage):
         elif self._checkpoint is not None or (self._local and not retention.is_disk_short(self._run.directory)):
             make_directories(os.path.dirname(self._run.scratch), levels=1)
             path = f"{self._run.scratch}.{len(self._files)}"
-            copy = self._files[writer.name] = _Copy(path, None if self._checkpoint else self._resume.bytes_max)
+            bytes_max = None  # A checkpoint needs every file.
+            if self._checkpoint is None:
+                bytes_max = self._resume.bytes_max
+            copy = self._files[writer.name] = _Copy(path, bytes_max)
             writer.on_write = copy.write
 
     def _keep(self, record: FinishedTask, source: Store | None = None) -> None:
@@ -319,29 +331,45 @@ class _Attempt(TaskStorage):
         done = record.report
         resume = self._resume
         has_block = isinstance(done, MapDone) and done.bytes > 0
-        parts = [self._files.get(writer.name, "") for _, writer in self._writers]
         if isinstance(done, OutputDone):  # The report may have only summaries.
             done = replace(done, files=[writer.describe(output) for output, writer in self._writers])
-        paths = [self._block] * has_block + [one.finish() if isinstance(one, _Copy) else one for one in parts]
+        paths = [self._path_of(writer) for _, writer in self._writers]
+        if has_block:
+            paths.insert(0, self._block)
         names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
         counters = {name: count for name, count in done.counters.items() if not name.startswith(_NOT_KEPT)}
         in_source = replace(
             record, run=resume.run, environment=self._environment.id, report=replace(done, counters=counters)
         )
-        own = replace(in_source, block=names[0] if has_block else "", parts=tuple(names[has_block:]))
+        if has_block:
+            own = replace(in_source, block=names[0], parts=tuple(names[1:]))
+        else:
+            own = replace(in_source, block="", parts=tuple(names))
         if self._local and all(paths):
             with contextlib.suppress(OSError):
                 if source is not None and source.url in self._local:
                     self._keep_locally(source.url, in_source, [])
                 else:
                     self._keep_locally(self._root_for(paths), own, paths)
-        if self._checkpoint is not None:
-            is_source = source is not None and self._is_checkpoint(source)
-            self._upload(self._checkpoint, in_source if is_source else own, [] if is_source else paths)
+        if self._checkpoint is None:
+            return
+        if source is not None and self._is_checkpoint(source):
+            self._upload(self._checkpoint, in_source, [])
+        else:
+            self._upload(self._checkpoint, own, paths)
+
+    def _path_of(self, writer: OutputWriter) -> str:
+        """Return the local path of an output file or of its complete copy, or ""."""
+        file = self._files.get(writer.name, "")
+        if isinstance(file, _Copy):
+            return file.finish()
+        return file
 
     def _root_for(self, paths: list[str]) -> str:
         """Return the local store that is on the file system of these files, if there is a choice."""
-        for root in self._local[1:] if paths else ():
+        if not paths:
+            return self._local[0]
+        for root in self._local[1:]:
             if os.stat(root).st_dev == os.stat(paths[-1]).st_dev != os.stat(self._run.directory).st_dev:
                 return root
         return self._local[0]
@@ -393,9 +421,8 @@ class _Attempt(TaskStorage):
             name = f"{lineage}/{record.run}.{record.report.token}{records.JOURNAL}"
             store.write(name, [encode_records(self._environment, record)])
         except OSError as error:
-            is_unshared = is_local(store.url) and isinstance(error, FileNotFoundError)
             hint = ""
-            if is_unshared:
+            if is_local(store.url) and isinstance(error, FileNotFoundError):
                 hint = "; it must be storage that the submitter and all workers share"
             raise StorageFailed(f"cannot write to the checkpoint: {error}{hint}") from None
 

@@ -219,12 +219,14 @@ class ReadObserver:
             if is_changed or file.is_deleted():
                 continue
             was_temporary_link = file.version and not os.path.exists(absolute)
-            path = file.real if was_temporary_link else file.path
+            path = file.path
+            if was_temporary_link:
+                path = file.real
+            entry = (escape_surrogates(path), file.version)
             if file.is_input:
-                files = self._last_input
+                self._last_input.add(entry)
             else:
-                files = self._remembered
-            files.add((escape_surrogates(path), file.version))
+                self._remembered.add(entry)
 
     # --- events ---
 
@@ -271,8 +273,7 @@ class ReadObserver:
         if isinstance(directory, int):
             return
         path = os.fsdecode(directory or ".")
-        is_searched = path in sys.path or path == os.getcwd()
-        if is_searched:
+        if path in sys.path or path == os.getcwd():
             ignored = _MODULE_LISTING
         else:
             ignored = _MODULE_SEARCH
