@@ -80,12 +80,15 @@ def _options(kind: str, text: str) -> dict[str, str]:
             if value not in _RECIPES:
                 raise SpecError(f"output.external_lock: found recipe={value}, allowed: {' or '.join(_RECIPES)}")
         elif name not in _OPTIONS:
-            allowed = (*_OPTIONS, "recipe") if kind == "zookeeper" else _OPTIONS
+            allowed = list(_OPTIONS)
+            if kind == "zookeeper":
+                allowed.append("recipe")
             raise SpecError(f"output.external_lock: found the option {name!r}, allowed: {', '.join(allowed)}")
         elif not value.startswith("/"):
             raise SpecError(f"output.external_lock: found {name}={value}, allowed: the absolute path of a file")
         options[name] = value
-    if ("cert" in options) != ("key" in options) or ("cert" in options and "ca" not in options):
+    tls_files = options.keys() & {"ca", "cert", "key"}
+    if tls_files not in (set(), {"ca"}, {"ca", "cert", "key"}):
         raise SpecError("output.external_lock: found only some of ca, cert and key, allowed: ca alone, or all three")
     return options
 

@@ -6,7 +6,7 @@
 """
 
 import contextlib
-from typing import Any
+from collections.abc import Iterator
 
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, NotFound
 from consul.std import Consul
@@ -20,12 +20,20 @@ _LOCK_FLAGS = 0x2DDCCBC058A50C18
 
 class ConsulSession:
     def __init__(self, address: ExternalLockAddress, id: str) -> None:
-        (host, port), options = address.hosts[0], address.options
+        host, port = address.hosts[0]
+        options = address.options
+        cert = None
+        if "cert" in options:
+            cert = (options["cert"], options["key"])
         self._client = Consul(
-            host, port, read_secret(address) or None, scheme="https" if "ca" in options else "http",
-            verify=options.get("ca"), cert=(options["cert"], options["key"]) if "cert" in options else None,
+            host,
+            port,
+            read_secret(address) or None,
+            scheme="https" if "ca" in options else "http",
+            verify=options.get("ca"),
+            cert=cert,
             connections_timeout=CALL_S,
-        )  # fmt: skip
+        )
         with _errors():
             self.id = id or self._client.session.create("jobrunner", ttl=TTL_S)
 
@@ -42,7 +50,9 @@ class ConsulSession:
             _, found = self._client.kv.get(key, consistency="consistent")
             if found is not None and found["Flags"] != _LOCK_FLAGS:
                 return "`consul lock -n`, which uses it as a semaphore"
-            holder = found.get("Session") if found else None
+            holder = None
+            if found:
+                holder = found.get("Session")
             if holder == self.id:
                 return ""
             if holder is None:
@@ -51,8 +61,11 @@ class ConsulSession:
                     return ""
                 return "Consul's lock delay, after the previous holder was lost"
             _, session = self._client.session.info(holder)
-        value = (found["Value"] or b"").decode(errors="replace")
-        return value or (f"{session['Name']} at {session['Node']}" if session else f"session {holder[:8]}")
+        if found["Value"]:
+            return str(found["Value"].decode(errors="replace"))
+        if session:
+            return f"{session['Name']} at {session['Node']}"
+        return f"session {holder[:8]}"
 
     def release(self, lock: str, job: JobId) -> None:
         """Release the lock, and delete its key unless another session has acquired it."""
@@ -75,7 +88,7 @@ class ConsulSession:
 
 
 @contextlib.contextmanager
-def _errors() -> Any:
+def _errors() -> Iterator[None]:
     try:
         yield
     except (ACLDisabled, ACLPermissionDenied):

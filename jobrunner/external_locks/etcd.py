@@ -5,7 +5,7 @@ Each contender creates a key such as NAME/326963a02758b407, with its lease id in
 
 import contextlib
 import json
-from typing import Any
+from collections.abc import Iterator
 
 import requests
 from etcd3gw.client import Etcd3Client
@@ -21,13 +21,12 @@ _FINAL = ("permission denied", "authentication failed", "user name is empty", "a
 
 class EtcdSession:
     def __init__(self, address: ExternalLockAddress, id: str) -> None:
-        (host, port), options = address.hosts[0], address.options
+        host, port = address.hosts[0]
+        options = address.options
         self._http = http = requests.Session()
         http.verify = options.get("ca", True)
         if "cert" in options:
             http.cert = (options["cert"], options["key"])
-        else:
-            http.cert = None
         protocol = "https" if "ca" in options else "http"
         self._client = Etcd3Client(host, port, protocol, timeout=CALL_S, session=http)
         with _errors():
@@ -81,7 +80,7 @@ class EtcdSession:
 
 
 @contextlib.contextmanager
-def _errors() -> Any:
+def _errors() -> Iterator[None]:
     """Classify errors as transient or permanent. etcd3gw uses one exception class for most of them."""
     try:
         yield

@@ -98,7 +98,8 @@ class LockHolder:
                 return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
             self._session.renew()
             report = self._take_all(self._session, locks)
-            self._problem, self._responded_at = "", time.monotonic()
+            self._problem = ""
+            self._responded_at = time.monotonic()
             return report
         except ExternalSessionEnded:
             self._leave()
@@ -134,7 +135,7 @@ class LockHolder:
 
     def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         responses = []
-        users = dict[str, JobId]()
+        users: dict[str, JobId] = {}
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
             if lock.is_over:
@@ -148,10 +149,9 @@ class LockHolder:
                 users[name] = job
                 holder = " ".join(session.take(name, job).split())[:_CHARS_MAX]
                 if holder:
-                    state = ExternalLockState.WAITING
+                    responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, f"held by {holder}"))
                 else:
-                    state = ExternalLockState.HELD
-                responses.append(ExternalLockResponse(job, state, f"held by {holder}" if holder else ""))
+                    responses.append(ExternalLockResponse(job, ExternalLockState.HELD))
         if users:
             return ExternalLockReport(session.id, responses)
         session.end()

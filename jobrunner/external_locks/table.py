@@ -34,8 +34,11 @@ class ExternalLock(msgspec.Struct, frozen=True, array_like=True):
         """Return a copy updated with a response from the lock service."""
         if state == ExternalLockState.IN_DOUBT and self.state == ExternalLockState.WAITING:
             state = self.state
-        is_same = (state == ExternalLockState.HELD) == (self.state == ExternalLockState.HELD)
-        since_ms = self.since_ms if is_same else at_ms
+        was_held = self.state == ExternalLockState.HELD
+        is_held = state == ExternalLockState.HELD
+        since_ms = self.since_ms
+        if is_held != was_held:
+            since_ms = at_ms
         return msgspec.structs.replace(self, state=state, detail=detail, since_ms=since_ms)
 
 

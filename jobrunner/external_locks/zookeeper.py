@@ -48,17 +48,29 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
 
 class ZooKeeperSession:
     def __init__(self, address: ExternalLockAddress, id: str) -> None:
-        number, _, password = id.partition(":")
-        secret = read_secret(address)
+        client_id = None
+        if id:
+            number, _, password = id.partition(":")
+            client_id = (int(number), bytes.fromhex(password))
+        auth_data = None
+        if secret := read_secret(address):
+            auth_data = [("digest", secret)]
+        hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
         options = address.options
         self._node = _NODES[options.get("recipe", "kazoo")]
         self._handler = _Handler()
         self._client = KazooClient(
-            ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts),
-            timeout=TTL_S, client_id=(int(number), bytes.fromhex(password)) if id else None, handler=self._handler,
-            auth_data=[("digest", secret)] if secret else None, use_ssl="ca" in options, ca=options.get("ca"),
-            certfile=options.get("cert"), keyfile=options.get("key"), logger=logger,
-        )  # fmt: skip
+            hosts,
+            timeout=TTL_S,
+            client_id=client_id,
+            handler=self._handler,
+            auth_data=auth_data,
+            use_ssl="ca" in options,
+            ca=options.get("ca"),
+            certfile=options.get("cert"),
+            keyfile=options.get("key"),
+            logger=logger,
+        )
         self._client.start_async().wait(CALL_S)
         try:
             self.id = self._current()
@@ -93,17 +105,19 @@ class ZooKeeperSession:
         queue = self._queue(lock)
         own = self._own(queue, job)
         if own is None:
+            node = f"{lock}/{self._node.format(job)}"
             try:
-                self._call("create", f"{lock}/{self._node.format(job)}", f"jobrunner job {job}".encode(),
-                           ephemeral=True, sequence=True, makepath=True)  # fmt: skip
+                self._call(
+                    "create", node, f"jobrunner job {job}".encode(), ephemeral=True, sequence=True, makepath=True
+                )
             except NodeExistsError:  # Another client created the path concurrently.
                 pass
             queue = self._queue(lock)
             own = self._own(queue, job)
-        if queue and queue[0] == own:
-            return ""
         if not queue:
             return "nobody"
+        if queue[0] == own:
+            return ""
         return self._describe(lock, queue[0])
 
     def _own(self, queue: list[str], job: JobId) -> str | None:
@@ -112,12 +126,11 @@ class ZooKeeperSession:
     def _queue(self, lock: str) -> list[str]:
         """Return the nodes of the holder and the waiters in queue order."""
         try:
-            found = [
-                (match[1], node) for node in self._call("get_children", lock) if (match := _QUEUE_NODE.search(node))
-            ]
+            nodes = self._call("get_children", lock)
         except NoNodeError:
             return []
-        return [node for _, node in sorted(found)]
+        numbered = [(match[1], node) for node in nodes if (match := _QUEUE_NODE.search(node))]
+        return [node for _, node in sorted(numbered)]
 
     def _describe(self, lock: str, node: str) -> str:
         try:

@@ -50,9 +50,8 @@ class KvStore:
             raise Refused(f"a transaction has at most {limits.steps_max} steps: locks.steps_max")
         succeeded = all(self._holds(compare) for compare in request.compares)
         staged: Staged = {}
-        results = [
-            self._step(client, step, staged, limits) for step in (request.then if succeeded else request.otherwise)
-        ]
+        steps = request.then if succeeded else request.otherwise
+        results = [self._step(client, step, staged, limits) for step in steps]
         self._check_capacity(staged, limits)
         self._commit(staged, limits)
         return Transacted(self.revision, succeeded, results)
@@ -63,14 +62,12 @@ class KvStore:
 
     def _holds(self, compare: Compare) -> bool:
         item = self.items.get(compare.key)
-        if item is not None:
-            modified, created, value = (item.modified, item.created, item.value)
-        else:
-            modified, created, value = (0, 0, None)
+        if item is None:  # A missing key has the revisions 0, and no value.
+            return compare.modified in (None, 0) and compare.created in (None, 0) and compare.value is None
         return (
-            compare.modified in (None, modified)
-            and compare.created in (None, created)
-            and (compare.value is None or compare.value == value)
+            compare.modified in (None, item.modified)
+            and compare.created in (None, item.created)
+            and compare.value in (None, item.value)
         )
 
     def _step(self, client: ClientId, step: KeyStep, staged: Staged, limits: LockLimits) -> KeyValue | None:
@@ -86,8 +83,8 @@ class KvStore:
             staged[step.key] = None
             return before
         if len(step.value) > limits.value_bytes_max:
-            raise Refused(f"value of {step.key}: {len(step.value)} bytes; locks.value_bytes_max is "
-                          f"{limits.value_bytes_max}")  # fmt: skip
+            limit = f"locks.value_bytes_max is {limits.value_bytes_max}"
+            raise Refused(f"value of {step.key}: {len(step.value)} bytes; {limit}")
         revision = self.revision + 1
         item = KeyValue(
             key=step.key,
@@ -150,7 +147,9 @@ class KvStore:
         """Return as many items as fit in `bytes_max` (at least one), sorted by key."""
         if exact:
             item = self.items.get(prefix)
-            return Keys(self.revision, [item] if item is not None else [], more=False)
+            if item is None:
+                return Keys(self.revision, [], more=False)
+            return Keys(self.revision, [item], more=False)
         if self._sorted is None:
             self._sorted = sorted(self.items)
         items: list[KeyValue] = []

@@ -178,26 +178,25 @@ class NamedLocks:
         lock = self.locks.get(name)
         if lock is not None and lock.job is not None:
             raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
+        held = []
         if lock is not None:
             held = [request for request in lock.holders.values() if request.token == token]
-        else:
-            held = []
         if lock is None or not held:
             raise Refused(f"lock {name} is not held under token {token}")
         request = held[0]
         ticket = (request.client, request.ticket)
         del lock.holders[ticket]
         self._forget_request(ticket)
-        self.forced = [*self.forced, Forced(name=name, owner=request.owner, token=token, reason=reason, at_ms=at_ms)][
-            -FORCED_KEPT_MAX:
-        ]
+        forced = Forced(name=name, owner=request.owner, token=token, reason=reason, at_ms=at_ms)
+        self.forced = [*self.forced, forced][-FORCED_KEPT_MAX:]
         self._delay(name, lock, request, at_ms)
         self._grant_waiters(name, lock, at_ms)
 
     def reserve(self, name: str, job: JobId) -> str:
         """Grant a lock to a job. Return "" on success, otherwise the current owner. Idempotent."""
         lock = self.locks.get(name) or NamedLock()
-        if lock.job != job and not (not lock.waiters and lock.is_free(shared=False)):
+        is_available = not lock.waiters and lock.is_free(shared=False)
+        if lock.job != job and not is_available:
             return lock.owner()
         lock.job = job
         self.locks[name] = lock
@@ -251,10 +250,11 @@ class NamedLocks:
             del self.locks[name]
 
     def _forget_request(self, ticket: Ticket) -> None:
-        requests = self.of_client.get(ticket[0], {})
+        client, _ = ticket
+        requests = self.of_client.get(client, {})
         requests.pop(ticket, None)
         if not requests:
-            self.of_client.pop(ticket[0], None)
+            self.of_client.pop(client, None)
 
 
 def _owners(requests: dict[Ticket, LockRequest] | dict[Token, LockRequest], limit: int) -> list[LockOwner]:

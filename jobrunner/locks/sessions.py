@@ -63,7 +63,9 @@ class SessionTable:
         previous id or a free one.
         """
         before = self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
-        preferred = before.name if before is not None else wanted
+        preferred = wanted
+        if before is not None:
+            preferred = before.name
         if not self._number_counts[preferred]:  # Fast path: the search below scans all workers.
             return preferred
         taken = {one.name for one in self.live.values() if one.directory != directory and not is_same_machine(one)}

@@ -84,9 +84,11 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
     run: dict[str, Facet] = {}
     if notification.event == "failed" and status.error is not None:
         run["errorMessage"] = ErrorMessageFacet(
-            message=status.error.message, programming_language="PYTHON", stack_trace=status.error.traceback,
+            message=status.error.message,
+            programming_language="PYTHON",
+            stack_trace=status.error.traceback,
             **_facet("ErrorMessageRunFacet", "1-0-1"),
-        )  # fmt: skip
+        )
     kind = JobTypeFacet(
         processing_type="BATCH", integration="JOBRUNNER", job_type="JOB", **_facet("JobTypeJobFacet", "2-0-4")
     )
@@ -106,9 +108,11 @@ def _output(notification: Notification, status: JobStatus) -> LineageDataset:
     if notification.event != "committed":
         return output
     statistics = OutputStatisticsFacet(
-        row_count=written.records, size=written.bytes, file_count=written.files,
+        row_count=written.records,
+        size=written.bytes,
+        file_count=written.files,
         **_facet("OutputStatisticsOutputDatasetFacet", "1-0-2"),
-    )  # fmt: skip
+    )
     return msgspec.structs.replace(output, output_facets={"outputStatistics": statistics})
 
 

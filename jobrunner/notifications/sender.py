@@ -75,11 +75,15 @@ class NotificationSender:
 
     async def run(self) -> None:
         uses_tls = any(sink.url.startswith("https:") for sink in self._sinks.values())
-        context = await asyncio.to_thread(ssl.create_default_context) if uses_tls else True  # Reads many files.
+        context: ssl.SSLContext | bool = True
+        if uses_tls:
+            context = await asyncio.to_thread(ssl.create_default_context)  # Reads many files.
         async with aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=context), cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=_POST_S), headers={"User-Agent": f"jobrunner/{jobrunner.__version__}"},
-        ) as session:  # fmt: skip
+            connector=aiohttp.TCPConnector(limit=0, ssl=context),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(total=_POST_S),
+            headers={"User-Agent": f"jobrunner/{jobrunner.__version__}"},
+        ) as session:
             try:
                 while self._leads():
                     self._begin(session)
@@ -99,20 +103,17 @@ class NotificationSender:
         for job, notifications in pending.items():
             sinks: set[str] = set()
             for notification in notifications:
-                if (
-                    busy[notification.sink] >= _CONCURRENCY_MAX
-                    or notification.sink in sinks
-                    or (job, notification.sink) in self._sending
-                ):
-                    continue  # The last two conditions keep a job's notifications in order.
-                sinks.add(notification.sink)
-                pause_s = BACKOFF_S[
-                    notification.tries
-                ]  # A new leader restarts the delay: attempt times are not logged.
-                if notification.sink in self._sinks and now >= self._due.setdefault(_key(notification), now + pause_s):
-                    task = asyncio.create_task(self._send(session, notification))
-                    self._sending[job, notification.sink] = task
-                    busy[notification.sink] += 1
+                sink = notification.sink
+                if sink not in self._sinks or busy[sink] >= _CONCURRENCY_MAX:
+                    continue
+                if sink in sinks or (job, sink) in self._sending:  # A job's notifications stay in order.
+                    continue
+                sinks.add(sink)
+                # A new leader restarts the delay, because the times of attempts are not logged.
+                due = self._due.setdefault(_key(notification), now + BACKOFF_S[notification.tries])
+                if now >= due:
+                    self._sending[job, sink] = asyncio.create_task(self._send(session, notification))
+                    busy[sink] += 1
 
     async def _send(self, session: aiohttp.ClientSession, notification: Notification) -> None:
         try:

@@ -20,7 +20,9 @@ from jobrunner.protocol.client import AttemptInfo, JobStatus, TaskColumns
 
 SLOWEST = 100  # Successful attempts per trace.
 _TEXT_MAX = 1_000
-_INTERNAL, _ERROR = 1, 2  # OTLP values of SPAN_KIND_INTERNAL and STATUS_CODE_ERROR.
+# OTLP's values of SPAN_KIND_INTERNAL and STATUS_CODE_ERROR.
+_INTERNAL = 1
+_ERROR = 2
 _JOB_SPAN = 1 << 63
 _DONE_SPAN = 1 << 61
 _DONE = 2  # As in TaskColumns.
@@ -70,14 +72,16 @@ class TraceBuilder:
         self._submitted_ms = columns.submitted_ms
         began = _numbers(columns.began_ms, "I")
         ran = _numbers(columns.ran_ms, "I")
-        first = min(began if state.count(_DONE) == len(state) else compress(began, map(_DONE.__eq__, state)))
+        if state.count(_DONE) == len(state):
+            first = min(began)
+        else:
+            first = min(compress(began, map(_DONE.__eq__, state)))
         last = max(map(int.__add__, began, ran))
-        known = self._times.get(columns.stage, (first, last))
-        self._times[columns.stage] = min(first, known[0]), max(last, known[1])
+        known_first, known_last = self._times.get(columns.stage, (first, last))
+        self._times[columns.stage] = min(first, known_first), max(last, known_last)
+        slower_than = -1
         if len(self._slowest) == SLOWEST:
             slower_than = self._slowest[-1].ran_ms
-        else:
-            slower_than = -1
         slow = [row for row, ms in enumerate(ran) if ms > slower_than and state[row] == _DONE]
         if slow:
             worker = _numbers(columns.worker, "H")
@@ -98,16 +102,20 @@ class TraceBuilder:
         trace = f"{job_number(status.id):032x}"
         begun_ms = self._submitted_ms or status.submitted_ms
         error = status.error
-        attributes = _attributes(
-            {"job.id": status.id, "job.name": status.name, "job.state": status.state, "job.output": status.output,
-             "job.user": status.user, "written.records": status.written.records, "written.bytes": status.written.bytes}
-        )  # fmt: skip
+        about: dict[str, object] = {
+            "job.id": status.id,
+            "job.name": status.name,
+            "job.state": status.state,
+            "job.output": status.output,
+            "job.user": status.user,
+            "written.records": status.written.records,
+            "written.bytes": status.written.bytes,
+        }
+        attributes = _attributes(about)
+        outcome = SpanStatus()
         if error is not None:
             attributes.append(_attribute("error.type", error.kind))
-        if error is not None:
             outcome = SpanStatus(_ERROR, error.message[:_TEXT_MAX])
-        else:
-            outcome = SpanStatus()
         spans = [
             Span(
                 trace_id=trace,
@@ -197,7 +205,9 @@ def _attributes(values: dict[str, object]) -> Attributes:
 
 
 def _attribute(key: str, value: object) -> dict[str, object]:
-    return {"key": key, "value": {"intValue": str(value)} if isinstance(value, int) else {"stringValue": str(value)}}
+    if isinstance(value, int):
+        return {"key": key, "value": {"intValue": str(value)}}
+    return {"key": key, "value": {"stringValue": str(value)}}
 
 
 def _nanoseconds(unix_ms: int) -> str:

@@ -15,7 +15,8 @@ from jobrunner.system.clock import rfc3339
 
 BYTES_MAX = 20_000  # The payload limit that the standard recommends.
 _PREFIX = "whsec_"
-_TEXT_MAX, _TRACEBACK_MAX = 1_000, 4_000  # Characters.
+_TEXT_MAX = 1_000  # Characters.
+_TRACEBACK_MAX = 4_000
 
 
 class Webhook(msgspec.Struct, frozen=True):
@@ -56,14 +57,17 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
 def _short(error: JobError | None) -> JobError | None:
     if error is None:
         return None
-    traceback = (error.traceback or "")[-_TRACEBACK_MAX:] or None  # Keep the end, which shows the cause.
+    traceback = None
+    if error.traceback:
+        traceback = error.traceback[-_TRACEBACK_MAX:]  # Keep the end, which shows the cause.
     return msgspec.structs.replace(error, message=error.message[:_TEXT_MAX], traceback=traceback)
 
 
 def summary_line(notification: Notification, status: JobStatus) -> str:
     """Summarize the event in one sentence."""
     seconds = max(0, notification.at_ms - status.submitted_ms) / 1000
-    text = f"{status.name} {'runs' if notification.event == 'running' else notification.event} after {seconds:.1f} s"
+    verb = "runs" if notification.event == "running" else notification.event
+    text = f"{status.name} {verb} after {seconds:.1f} s"
     if status.error is not None:
         return f"{text}: {status.error.message[:_TEXT_MAX]}"
     return text

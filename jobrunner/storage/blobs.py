@@ -87,7 +87,8 @@ class Spools:
 
     def check_room(self, what: str, more_bytes: int) -> None:
         """Raise SpecError if the blobs would exceed their limit."""
-        if (size := sum(spool.size for spool in self.by_name.values()) + more_bytes) > self._bytes_max:
+        size = sum(spool.size for spool in self.by_name.values()) + more_bytes
+        if size > self._bytes_max:
             raise SpecError(
                 f"{what}: found at least {size} bytes of items, standard input and shipped files, allowed: "
                 f"{self._bytes_max} (limits.job_data_bytes_max); put large data where workers can read it, as on S3"
@@ -159,7 +160,8 @@ class _SpoolReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._spool.size}[whence]
+        origin = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._spool.size}[whence]
+        self._position = origin + offset
         return self._position
 
     def readinto(self, buffer: Any) -> int:

@@ -55,8 +55,10 @@ def probe(store: ObjectStore, path: str) -> StoreCapabilities:
     store.delete(path)
     withdraw = store.can_withdraw and _test_release(store, path)
     create = create and _race_publishers(store, path, can_withdraw=withdraw)
-    kind: Kind = store.kind if withdraw else "manifest"
-    return StoreCapabilities(kind, create, create and swap, withdraw)
+    kind: Kind = "manifest"
+    if withdraw:
+        kind = store.kind
+    return StoreCapabilities(kind, create=create, swap=create and swap, withdraw=withdraw)
 
 
 def _test_create(store: ObjectStore, path: str) -> bool:
@@ -109,7 +111,9 @@ def _test_release(store: ObjectStore, path: str) -> bool:
         store.delete(path)
         with contextlib.suppress(OSError):
             store.release(sink.staged)
-        return released is not None and released.metadata.get("jr-job") == "probe" and store.head(path) is None
+        if released is None or released.metadata.get("jr-job") != "probe":
+            return False
+        return store.head(path) is None
     except FileNotFoundError:  # Some servers respond this way to unsupported requests.
         return False
     except OSError as error:
@@ -137,7 +141,8 @@ def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bo
         return store.fill(path, reserved, content)
 
     def publish(content: bytes) -> bool:
-        if create_or_read(store, lock, content)[0] != content:
+        winner, _ = create_or_read(store, lock, content)
+        if winner != content:
             return False
         if can_withdraw:
             with contextlib.suppress(FileNotFoundError):  # The library retried the release.

@@ -18,13 +18,15 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, TypeVar, cast
 
 import pyarrow as pa
 
 from jobrunner.errors import TaskError
 from jobrunner.storage.filesystem import read_exactly
 from jobrunner.storage.urls import compression_of, shown_url
+
+T = TypeVar("T")
 
 _igzip: Any
 _zlib: Any
@@ -74,7 +76,7 @@ class DecompressedFile:
             return b"".join(iter(lambda: self.read(_READ_ALL_BYTES), b""))
         return bytes(self._call(lambda: self._file.read(size)))
 
-    def _call(self, action: Callable[[], Any]) -> Any:
+    def _call(self, action: Callable[[], T]) -> T:
         try:
             return action()
         except (*DAMAGED, OSError) as error:
@@ -121,7 +123,8 @@ def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
     if not compression_of(url):
         yield from blocks
         return
-    file = DecompressedFile(cast(BinaryIO, io.BufferedReader(_BlockFile(blocks))), url, compression_of(url))
+    stream = cast(BinaryIO, io.BufferedReader(_BlockFile(blocks)))
+    file = DecompressedFile(stream, url, compression_of(url))
     while data := file.read(MEMBER_BYTES):
         yield data
 
@@ -143,18 +146,22 @@ class _BlockFile(io.RawIOBase):
                 return 0
             self._left = memoryview(block)
         count = min(len(buffer), len(self._left))
-        buffer[:count], self._left = self._left[:count], self._left[count:]
+        buffer[:count] = self._left[:count]
+        self._left = self._left[count:]
         return count
 
 
 def _compress_snappy(data: bytes) -> bytes:
     """Return Hadoop's blocks, each with one chunk."""
     codec = pa.Codec("snappy")
-    blocks = list[bytes]()
+    if not data:
+        return _LENGTH.pack(0)
+    pieces: list[bytes] = []
     for start in range(0, len(data), _HADOOP_BLOCK_BYTES):
-        chunk = codec.compress(block := data[start : start + _HADOOP_BLOCK_BYTES], asbytes=True)
-        blocks += _LENGTH.pack(len(block)), _LENGTH.pack(len(chunk)), chunk
-    return b"".join(blocks) or _LENGTH.pack(0)
+        block = data[start : start + _HADOOP_BLOCK_BYTES]
+        chunk = codec.compress(block, asbytes=True)
+        pieces += [_LENGTH.pack(len(block)), _LENGTH.pack(len(chunk)), chunk]
+    return b"".join(pieces)
 
 
 _COMPRESS: dict[str, Callable[[bytes], bytes]] = {
@@ -174,7 +181,7 @@ class CompressingWriter:
         self._size = 0
         self._has_member = False  # Without one, even an empty file would count as truncated.
 
-    def write(self, data: Any) -> int:
+    def write(self, data: bytes | bytearray | memoryview) -> int:
         self._held.append(bytes(data))
         self._size += len(data)
         if self._size >= MEMBER_BYTES:
@@ -248,9 +255,10 @@ class _ZlibStreams:
                 if not self._data:
                     return b""
                 self._stream = zlib.decompressobj()
-            elif not self._data and not (rest := self._stream.flush(size)):
-                raise EOFError("unexpected end of file in a stream")
             elif not self._data:
+                rest = self._stream.flush(size)
+                if not rest:
+                    raise EOFError("unexpected end of file in a stream")
                 return rest
             text = self._stream.decompress(self._data, size)
             if self._stream.eof:

@@ -4,6 +4,8 @@ fsspec and the storage client libraries are slow to import, so they are loaded l
 server import them once for all its slots.
 """
 
+from __future__ import annotations
+
 import errno
 import importlib
 import io
@@ -15,7 +17,7 @@ from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import datetime
-from typing import Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from jobrunner.errors import SpecError
 from jobrunner.extras import install_command
@@ -23,6 +25,9 @@ from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
 from jobrunner.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
 from jobrunner.system.portable import REMOTE_IO_ERROR
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
@@ -35,6 +40,7 @@ _HEADER_LOGGER = "azure.core.pipeline.policies.http_logging_policy"  # Logs ever
 _EXTRAS = {"s3": "s3", "gs": "gcs", "abfs": "azure", "sftp": "sftp", "ssh": "sftp"}
 _EXTRAS |= dict.fromkeys((*_HDFS, "webhdfs"), "hdfs")
 _LIBRARIES = {"s3": "s3fs", "gs": "gcsfs", "hdfs": "jobrunner.storage.native_hdfs", "abfs": "adlfs"}
+_MTIMES = ("mtime", "LastModified", "last_modified", "updated", "created")
 
 
 def is_file_server(url: str) -> bool:
@@ -57,7 +63,7 @@ def use_config_dir(directory: str) -> None:
         config.set_conf_env(config.conf)
 
 
-def open_filesystem(url: str) -> tuple[Any, str]:
+def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
     """Return the fsspec filesystem for a URL, without listing cache, and the path in it. Raises SpecError, OSError."""
     from fsspec.core import url_to_fs  # Slow to import.
 
@@ -72,8 +78,7 @@ def open_filesystem(url: str) -> tuple[Any, str]:
 
             server = server_of(plain_url(url))
             return NativeHdfs(server), plain_url(url).removeprefix(server) or "/"
-        is_sftp = scheme_of(url) in _SFTP
-        if is_sftp:
+        if scheme_of(url) in _SFTP:
             filesystem, path = _open_sftp(url)
         else:
             filesystem, path = url_to_fs(url, use_listings_cache=False)
@@ -97,7 +102,7 @@ def _check_webhdfs_read(response: Any, **_: Any) -> None:
         raise OSError(number, f"status {response.status_code}: {' '.join(response.text.split()):.300}")
 
 
-def _open_sftp(url: str) -> tuple[Any, str]:
+def _open_sftp(url: str) -> tuple[AbstractFileSystem, str]:
     """Return a filesystem with a live connection; fsspec caches connections, and servers close idle ones.
 
     fsspec is given neither options nor a path, because it forwards all options to its SSH client, including anything
@@ -115,7 +120,7 @@ def _open_sftp(url: str) -> tuple[Any, str]:
     return filesystem, url.removeprefix(server) or "/"
 
 
-def without_grpc(filesystem: Any) -> Any:
+def without_grpc(filesystem: AbstractFileSystem) -> AbstractFileSystem:
     """Return a plain GCSFileSystem if the endpoint is http://.
 
     The default class queries the bucket type over gRPC with TLS, which times out after a minute on such endpoints.
@@ -152,13 +157,16 @@ def open_input(url: str) -> BinaryIO:
     file = stat_info(info, url)
     if file.bytes == UNSIZED or not info.get("has_ranges", True):
         return _fetched(filesystem, path, file.bytes)
-    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, file_server=url if is_file_server(url) else ""))
+    file_server = url if is_file_server(url) else ""
+    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, file_server=file_server))
 
 
 def has_ranges(url: str) -> bool:
     """Return False for a file on a web server that ignores range requests."""
+    if not is_http(url):
+        return True
     try:
-        return not is_http(url) or bool(file_info(*open_filesystem(url))["has_ranges"])
+        return bool(file_info(*open_filesystem(url))["has_ranges"])
     except OSError:  # Reading the whole file works with any server.
         return False
 
@@ -172,10 +180,10 @@ def read_head(url: str, size: int) -> bytes:
     try:
         return read_range(filesystem, path, start=0, end=size)[:size]
     except Exception as error:  # Each library has its own exception types.
-        raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path) from error
+        raise _io_error(error, path) from error
 
 
-def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
+def read_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> bytes:
     """Return bytes [start, end) of a remote file. Propagates the client library's errors."""
     if is_http(path):
         from jobrunner.storage import http_files
@@ -184,7 +192,7 @@ def read_range(filesystem: Any, path: str, *, start: int, end: int) -> bytes:
     return bytes(filesystem.cat_file(path, start=start, end=end))
 
 
-def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:
+def _fetched(filesystem: AbstractFileSystem, path: str, size: int) -> BinaryIO:
     """Download a file into a seekable temporary file. `size` may be UNSIZED. Raises OSError."""
     import shutil
     import tempfile
@@ -203,6 +211,11 @@ def _fetched(filesystem: Any, path: str, size: int) -> BinaryIO:
         file.seek(0)
         on_error.pop_all()
     return cast(BinaryIO, file.detach())
+
+
+def _io_error(error: Exception, path: str) -> OSError:
+    """Convert a client library's own exception to an error that is retried."""
+    return OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path)
 
 
 def truncated_download(path: str, *, received: int, size: int) -> OSError:
@@ -236,14 +249,13 @@ def stat_info(info: dict[str, Any], url: str) -> InputFile:
     mtime_ns = _mtime_ns(moment)
     if "LastModified" in info and mtime_ns > 0:  # S3 listings may report milliseconds, but HEAD only seconds.
         mtime_ns -= mtime_ns % 1_000_000_000
-    size = info.get("size")
-    return InputFile(url, UNSIZED if size is None else int(size), mtime_ns, str(etag).strip('"'))
+    size = UNSIZED
+    if info.get("size") is not None:
+        size = int(info["size"])
+    return InputFile(url, size, mtime_ns, str(etag).strip('"'))
 
 
-_MTIMES = ("mtime", "LastModified", "last_modified", "updated", "created")
-
-
-def file_info(filesystem: Any, path: str) -> dict[str, Any]:
+def file_info(filesystem: AbstractFileSystem, path: str) -> dict[str, Any]:
     """Return the result of fsspec's `info`. Raises OSError."""
     if is_http(path):
         from jobrunner.storage import http_files
@@ -254,7 +266,7 @@ def file_info(filesystem: Any, path: str) -> dict[str, Any]:
     except OSError:
         raise
     except Exception as error:  # Each library has its own exception types. A retry may succeed.
-        raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path) from error
+        raise _io_error(error, path) from error
 
 
 def _how_to_install(scheme: str, error: ImportError) -> str:
@@ -305,7 +317,13 @@ class RangedFile(io.RawIOBase):
     """A seekable remote file. Not thread-safe. Converts all client library errors to OSError."""
 
     def __init__(
-        self, filesystem: Any, path: str, size: int, *, range_bytes: int = RANGE_BYTES, file_server: str = ""
+        self,
+        filesystem: AbstractFileSystem,
+        path: str,
+        size: int,
+        *,
+        range_bytes: int = RANGE_BYTES,
+        file_server: str = "",
     ) -> None:
         """`file_server` is the file's URL if it is on FTP or SFTP, which disables readahead and enables reconnects."""
         self._file_server = file_server
@@ -314,7 +332,8 @@ class RangedFile(io.RawIOBase):
         self._size = size
         self._range_bytes = range_bytes
         self._position = 0
-        self._start, self._data = 0, b""  # The current range.
+        self._start = 0  # Of the current range.
+        self._data = b""
         self._ahead: tuple[int, Future[bytes]] | None = None  # Start and content of the next range.
         self._thread: ThreadPoolExecutor | None = None
 
@@ -365,17 +384,18 @@ class RangedFile(io.RawIOBase):
     def _fetch(self, start: int) -> None:
         """Load the range at `start`. If access is sequential, start prefetching the next one."""
         follows = start == self._start + len(self._data) and bool(self._data)
-        ahead = self._ahead
+        ahead_start, ahead = self._ahead or (None, None)
         self._ahead = None
-        if ahead is not None and ahead[0] == start:
-            self._data = ahead[1].result()
+        if ahead is not None and ahead_start == start:
+            self._data = ahead.result()
         else:
             self._data = self._range(start)
         self._start = start
         if not self._data:
             raise truncated_download(self._path, received=start, size=self._size)
         after = start + len(self._data)
-        if not self._file_server and self._data and after < self._size and (follows or start == 0):
+        is_sequential = follows or start == 0
+        if is_sequential and after < self._size and not self._file_server:
             if self._thread is None:
                 self._thread = ThreadPoolExecutor(1, "read-ahead")
             self._ahead = (after, self._thread.submit(self._range, after))
@@ -389,4 +409,4 @@ class RangedFile(io.RawIOBase):
         except OSError:
             raise
         except Exception as error:  # Each library has its own exception types.
-            raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), self._path) from error
+            raise _io_error(error, self._path) from error

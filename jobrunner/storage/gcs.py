@@ -5,14 +5,19 @@ move. gcsfs's `mv` is not used, because it sends no precondition and may copy an
 its generation, which changes with every write.
 """
 
+from __future__ import annotations
+
 import asyncio
 import errno
 import json
 import uuid
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from jobrunner.storage.object_store import FsspecSink, GenericStore, Head, Kind, Sink, Staged, to_os_error
+
+if TYPE_CHECKING:
+    from gcsfs import GCSFileSystem
 
 _NO_SUCH = frozenset({404})
 _REFUSED = frozenset({304, 412})
@@ -23,7 +28,7 @@ class GcsStore(GenericStore):
     kind: Kind = "move"
     can_withdraw = True
 
-    def __init__(self, filesystem: Any) -> None:
+    def __init__(self, filesystem: GCSFileSystem) -> None:
         super().__init__(filesystem, "gs")
         self.honours_create = True
 
@@ -85,7 +90,10 @@ class GcsStore(GenericStore):
 
     def fill(self, target: str, reserved: str, data: bytes) -> Staged:
         content, version = self.read(reserved)
-        if content != data and not self.replace(reserved, data, version) and self.read(reserved)[0] != data:
+        if content == data or self.replace(reserved, data, version):
+            return Staged(target, reserved)
+        content, _ = self.read(reserved)  # A concurrent or repeated request may have written the same data.
+        if content != data:
             raise FileNotFoundError(errno.ENOENT, "withdrawn", reserved)
         return Staged(target, reserved)
 
@@ -94,7 +102,7 @@ class GcsStore(GenericStore):
 
     def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
         bucket, key, _ = self.filesystem.split_path(staged.source)
-        target = self.filesystem.split_path(staged.target)[1]
+        _, target, _ = self.filesystem.split_path(staged.target)
         condition = {"ifGenerationMatch": "0"} if if_absent else {}
         try:
             self.call("POST", "b/{}/o/{}/moveTo/o/{}", bucket, key, target, path=staged.source, **condition)

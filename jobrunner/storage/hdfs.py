@@ -8,17 +8,22 @@ successful rename, and some servers report success without doing anything. `rena
 result.
 """
 
+from __future__ import annotations
+
 import errno
 import posixpath
 import uuid
 from enum import Enum
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.object_store import to_os_error
 from jobrunner.storage.urls import scheme_of
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 # Stores with atomic directory rename. Never add one where fsspec copies and deletes (S3, adlfs): no probe can prove
 # that a rename is atomic.
@@ -70,7 +75,9 @@ class Tree(Protocol):
         ...
 
 
-def call_webhdfs(filesystem: Any, operation: str, path: str, *, method: str = "get", **parameters: str) -> Any:
+def call_webhdfs(
+    filesystem: AbstractFileSystem, operation: str, path: str, *, method: str = "get", **parameters: str
+) -> Any:
     """Send a WebHDFS request that fsspec has no method for, and return the HTTP response.
 
     This is the only use of the private API of fsspec's WebHDFS client, which holds the session and credentials.
@@ -79,7 +86,7 @@ def call_webhdfs(filesystem: Any, operation: str, path: str, *, method: str = "g
 
 
 class FsspecTree:
-    def __init__(self, filesystem: Any, scheme: str) -> None:
+    def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
         self._filesystem = filesystem
         self._is_web = scheme == "webhdfs"
 
@@ -170,10 +177,12 @@ def rename_and_check(tree: Tree, source: str, target: str) -> RenameResult:
     entry = tree.info(source)
     if entry is None:
         return RenameResult.GONE
-    try:
-        inside = tree.list(source) if entry.is_directory else []
-    except (FileNotFoundError, NotADirectoryError):
-        return RenameResult.GONE
+    inside = []
+    if entry.is_directory:
+        try:
+            inside = tree.list(source)
+        except (FileNotFoundError, NotADirectoryError):
+            return RenameResult.GONE
     rename_error: OSError | None = None
     try:
         tree.rename(source, target)

@@ -4,12 +4,18 @@ fsspec's own reads do not detect a server that ignores `Range` and sends the who
 failure as a missing file. All functions here raise OSError, including for truncated responses.
 """
 
+from __future__ import annotations
+
 import errno
 import re
 from collections.abc import Awaitable, Callable
-from typing import IO, Any, TypeVar, cast
+from typing import IO, TYPE_CHECKING, Any, TypeVar, cast
 
 from jobrunner.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    from aiohttp import ClientResponse
+    from fsspec.implementations.http import HTTPFileSystem
 
 T = TypeVar("T")
 _CONNECT_TIMEOUT_S = 30
@@ -20,13 +26,13 @@ _PARTIAL = 206
 _BEYOND_END = 416
 
 
-def info(filesystem: Any, url: str) -> dict[str, Any]:
+def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
     """Return the fields of fsspec's `info`, plus `has_ranges`, `is_index` and `may_be_index`.
 
     Requests the first byte, because only that shows whether ranges work, and because signed URLs do not allow HEAD.
     """
 
-    async def describe(response: Any) -> dict[str, Any]:
+    async def describe(response: ClientResponse) -> dict[str, Any]:
         part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
         size = response.content_length
         if response.status == _PARTIAL:
@@ -51,14 +57,17 @@ def info(filesystem: Any, url: str) -> dict[str, Any]:
     return _get(filesystem, url, describe, {"Range": "bytes=0-0"})
 
 
-def read_range(filesystem: Any, url: str, *, start: int, end: int) -> bytes:
+def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) -> bytes:
     """Return bytes [start, end) of a file, or fewer at EOF."""
 
-    async def read(response: Any) -> bytes:
+    async def read(response: ClientResponse) -> bytes:
         if response.status == _BEYOND_END:
             return b""
         part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
-        if start != (int(part["start"] or 0) if part else 0):
+        sent_from = 0
+        if part and part["start"]:
+            sent_from = int(part["start"])
+        if sent_from != start:
             raise OSError(errno.EIO, f"the server did not send the range that begins at byte {start}", shown_url(url))
         data = bytearray()
         while len(data) < end - start and (more := await response.content.read(end - start - len(data))):
@@ -68,17 +77,19 @@ def read_range(filesystem: Any, url: str, *, start: int, end: int) -> bytes:
     return _get(filesystem, url, read, {"Range": f"bytes={start}-{end - 1}"})
 
 
-def download(filesystem: Any, url: str, file: IO[bytes]) -> None:
+def download(filesystem: HTTPFileSystem, url: str, file: IO[bytes]) -> None:
     """Download a URL into a file."""
 
-    async def copy(response: Any) -> None:
+    async def copy(response: ClientResponse) -> None:
         async for data in response.content.iter_any():
             file.write(data)
 
     _get(filesystem, url, copy, {})
 
 
-def _get(filesystem: Any, url: str, handle: Callable[[Any], Awaitable[T]], headers: dict[str, str]) -> T:
+def _get(
+    filesystem: HTTPFileSystem, url: str, handle: Callable[[ClientResponse], Awaitable[T]], headers: dict[str, str]
+) -> T:
     import aiohttp
     from fsspec.asyn import sync
 
@@ -91,10 +102,12 @@ def _get(filesystem: Any, url: str, handle: Callable[[Any], Awaitable[T]], heade
         session = await filesystem.set_session()
         # Sizes and ranges refer to encoded bytes. Readers detect gzip and zstd, including truncated streams.
         async with session.get(filesystem.encode_url(url), **{**options, "auto_decompress": False}) as response:
-            if response.status >= 400 and not (response.status == _BEYOND_END and headers):
+            is_beyond_end = response.status == _BEYOND_END and "Range" in headers
+            if response.status >= 400 and not is_beyond_end:
                 code = _ERRNOS.get(response.status, errno.EIO)
                 raise OSError(code, f"HTTP {response.status} {response.reason}", shown_url(url))
-            if (encoding := response.headers.get("Content-Encoding")) in ("br", "deflate", "compress"):
+            encoding = response.headers.get("Content-Encoding")
+            if encoding in ("br", "deflate", "compress"):
                 raise OSError(errno.EIO, f"the server sends Content-Encoding {encoding}: copy the file", shown_url(url))
             return await handle(response)
 

@@ -11,6 +11,8 @@ listing also includes the directories in and above the input, with their hidden 
 form a complete dataset.
 """
 
+from __future__ import annotations
+
 import glob
 import os
 import re
@@ -20,7 +22,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -40,11 +42,16 @@ from jobrunner.storage.urls import (
     shown_url,
 )
 
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+
 _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # Concurrent requests per listing.
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
+
+_Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
 
 
 class InputDirectory(msgspec.Struct, frozen=True):
@@ -171,11 +178,12 @@ def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
 
 def refuse_inputs(problems: list[str]) -> None:
     """Raise one SpecError for all problems, if there are any."""
-    if problems:
-        shown = problems[:_PROBLEMS_SHOWN]
-        more = len(problems) - len(shown)
-        lines = shown + ([f"and {more} more"] if more else [])
-        raise SpecError("input: " + "; ".join(lines), problems=problems)
+    if not problems:
+        return
+    shown = "; ".join(problems[:_PROBLEMS_SHOWN])
+    if len(problems) > _PROBLEMS_SHOWN:
+        shown += f"; and {len(problems) - _PROBLEMS_SHOWN} more"
+    raise SpecError(f"input: {shown}", problems=problems)
 
 
 def is_hidden(name: str) -> bool:
@@ -213,9 +221,8 @@ def _searched(
         top = os.path.dirname(top)
     above: set[str] = set()
     for path in (match.rstrip("/") for match in matches):
-        while len(path) > len(top) and not is_hidden(
-            os.path.basename(path)
-        ):  # Hidden entries are not part of their parent's data.
+        # Hidden entries are not part of their parent's data.
+        while len(path) > len(top) and not is_hidden(os.path.basename(path)):
             path = os.path.dirname(path)
             if path in above:
                 break
@@ -225,8 +232,8 @@ def _searched(
         last = {parent}
     else:
         last = {path.rstrip("/") for path in expand(parent) if _wanted(path, pattern)}
-    if parent != top and parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
-        last.add(top)
+        if parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
+            last.add(top)
     return [
         InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in above)
         for path in sorted(above | last)
@@ -239,16 +246,17 @@ def _wanted(match: str, pattern: str) -> bool:
         return True
     spelt = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
     dots = tuple(part[0] for part in pattern.split(os.sep) if glob.has_magic(part) and part[0] in "_.")
-    return not any(
-        is_hidden(part) and part not in spelt and not part.startswith(dots) for part in match.split(os.sep) if part
-    )
+    hidden = (part for part in match.split(os.sep) if is_hidden(part))
+    return all(part in spelt or part.startswith(dots) for part in hidden)
 
 
 def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
     real = os.path.realpath(path)
     problems = notes.problems
-    link = real if path == real else os.path.abspath(path)
+    link = real
+    if path != real:
+        link = os.path.abspath(path)
     try:
         status = os.stat(real)
     except OSError as error:
@@ -283,7 +291,8 @@ def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterat
     if link == real or (not notes.as_records and path_columns(link).items() <= path_columns(real).items()):
         link = ""
     if not is_text(real + link):
-        problems.append(f"{link if is_text(real) else real!a}: the name is not UTF-8")
+        invalid = link if is_text(real) else real
+        problems.append(f"{invalid!a}: the name is not UTF-8")
     elif not stat.S_ISREG(status.st_mode):
         problems.append(f"{real}: not a regular file")
     elif not os.access(real, os.R_OK):
@@ -317,9 +326,7 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
         return
     notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
     wanted = [entry for entry in entries if not is_hidden(entry.name)]
-    # Sorting directories with a trailing slash keeps the whole tree in path order.
-    ordered = sorted((entry.name + ("/" if _is_dir(entry) else ""), entry) for entry in wanted)
-    for _, entry in ordered:
+    for entry in sorted(wanted, key=_path_order):
         try:
             status = entry.stat()
         except OSError as error:
@@ -337,11 +344,14 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
             yield from _below(real, f"{link}/{entry.name}", above | {identity}, notes)
 
 
-def _is_dir(entry: "os.DirEntry[str]") -> bool:
+def _path_order(entry: os.DirEntry[str]) -> str:
+    """Return a sort key. A slash after the name of a directory keeps the whole tree in path order."""
     try:
-        return entry.is_dir()
+        if entry.is_dir():
+            return entry.name + "/"
     except OSError:
-        return False
+        pass
+    return entry.name
 
 
 def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -> tuple[list[InputFile], _Notes]:
@@ -355,7 +365,7 @@ def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -
             return server_of(url) + path
         return str(filesystem.unstrip_protocol(path))
 
-    def expand(pattern: str) -> dict[str, dict[str, Any]]:
+    def expand(pattern: str) -> dict[str, _Info]:
         if scheme_of(url) == "s3":
             pattern = _without_directory_prefix(filesystem, pattern)
         return dict(filesystem.glob(pattern, detail=True))
@@ -377,8 +387,7 @@ def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -
         return [], _Notes([error.message.removeprefix("input: ")])
     except FileNotFoundError:
         return [], _Notes([f"{shown}: No such file or directory"])
-    # Each library has its own exception types; all of them mean that the input is unreadable.
-    except Exception as error:
+    except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
         return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
     if not files:
@@ -389,12 +398,12 @@ def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
 
 
-def _is_folder_marker(info: dict[str, Any]) -> bool:
+def _is_folder_marker(info: _Info) -> bool:
     """Return True for an empty object that stands for a directory, as web consoles and Hadoop create them."""
     return info.get("size") == 0 and info["name"].endswith(("/", "_$folder$"))
 
 
-def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
+def _without_directory_prefix(filesystem: AbstractFileSystem, pattern: str) -> str:
     """Return an equivalent pattern whose literal prefix is not a directory: in/log[s]* for in/logs*.
 
     s3fs lists keys by that prefix. If a page ends inside a directory of that name, some servers omit all keys after the
@@ -404,13 +413,14 @@ def _without_directory_prefix(filesystem: Any, pattern: str) -> str:
     rest = pattern.removeprefix(prefix)
     try:
         while "/" in prefix and prefix[-1] not in "/!" and filesystem.isdir(prefix):  # In brackets, ! would negate.
-            prefix, rest = prefix[:-1], f"[{prefix[-1]}]{rest}"
+            rest = f"[{prefix[-1]}]{rest}"
+            prefix = prefix[:-1]
     except PermissionError:  # The user's permissions may cover this prefix but not a shorter one.
         return pattern
     return prefix + rest
 
 
-def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
+def _list_on_file_server(filesystem: AbstractFileSystem, path: str) -> list[_Info]:
     """Emulate `ls` on FTP and SFTP servers, which list only directories and do not follow links."""
     entries = [filesystem.info(path or "/")]
     hidden = []
@@ -426,20 +436,19 @@ def _list_on_file_server(filesystem: Any, path: str) -> list[dict[str, Any]]:
     return entries + hidden
 
 
-def _list_on_web_server(filesystem: Any, url: str) -> list[dict[str, Any]]:
+def _list_on_web_server(filesystem: AbstractFileSystem, url: str) -> list[_Info]:
     """Emulate `ls` on a web server. fsspec would treat every URL as an index page and list its links."""
     info = file_info(filesystem, url)
+    links = []
     if info["may_be_index"]:
         links = filesystem.ls(url, detail=True)
-    else:
-        links = []
     if not links and not info["is_index"]:
         return [info]
     # Index pages escape the = in day=1, and link to themselves in other sort orders.
     return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
 
 
-def _list_on_s3(filesystem: Any, roots: frozenset[str], path: str) -> list[dict[str, Any]]:
+def _list_on_s3(filesystem: AbstractFileSystem, roots: frozenset[str], path: str) -> list[_Info]:
     """Call `ls`. Some servers, such as SeaweedFS, still show a prefix after its objects were deleted."""
     try:
         return list(filesystem.ls(path, detail=True))
@@ -450,25 +459,25 @@ def _list_on_s3(filesystem: Any, roots: frozenset[str], path: str) -> list[dict[
 
 
 def _list_below(
-    filesystem: Any, roots: Sequence[str], enough: int, url: str
-) -> tuple[dict[str, dict[str, Any]], dict[str, list[str]]]:
+    filesystem: AbstractFileSystem, roots: Sequence[str], enough: int, url: str
+) -> tuple[dict[str, _Info], dict[str, list[str]]]:
     """Return the non-hidden files at or below the roots, and all names in each directory.
 
     Directories at the same depth are listed concurrently. The listing may stop once it has `enough` files. Raises
     FileNotFoundError if a root does not exist.
     """
-    files: dict[str, dict[str, Any]] = {}
+    files: dict[str, _Info] = {}
     directories: dict[str, list[str]] = {}
     on_file_server = is_file_server(url)
     level = [root.rstrip("/") for root in roots]
     if on_file_server:
         ls = partial(_list_on_file_server, filesystem)
-    else:
-        ls = partial(filesystem.ls, detail=True)
-    if is_http(url):
+    elif is_http(url):
         ls = partial(_list_on_web_server, filesystem)
     elif scheme_of(url) == "s3":
         ls = partial(_list_on_s3, filesystem, frozenset(level))
+    else:
+        ls = partial(filesystem.ls, detail=True)
     with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
         while level and len(files) < enough:
             below = level[enough:]
@@ -477,11 +486,13 @@ def _list_below(
                 for info in entries:
                     name = info["name"].rstrip("/")
                     is_directory = info["type"] == "directory"
-                    if name != directory:
-                        directories.setdefault(directory, []).append(name.rpartition("/")[2])
-                    if (name == directory and is_directory) or (
-                        name != directory and is_hidden(name.rpartition("/")[2])
-                    ):
+                    if name == directory:  # A root that is a file lists itself.
+                        if not is_directory:
+                            files[name] = info
+                        continue
+                    base_name = name.rpartition("/")[2]
+                    directories.setdefault(directory, []).append(base_name)
+                    if is_hidden(base_name):
                         continue
                     if is_directory:
                         below.append(name)

@@ -8,6 +8,8 @@
 Locations are only an optimization, so it is not an error if a store does not report them.
 """
 
+from __future__ import annotations
+
 import getpass
 import logging
 import os
@@ -16,13 +18,16 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from heapq import nlargest
-from typing import Any
+from typing import TYPE_CHECKING
 
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.hdfs import call_webhdfs
 from jobrunner.storage.mounts import LOCAL_DISKS, Mount, at_mount_of, read_mounts
 from jobrunner.storage.urls import is_local, scheme_of, server_of, shown_url
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +59,8 @@ def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
 def _host_behind(mount: Mount, own: DataHost) -> DataHost | None:
     if mount.kind in _SERVED:  # The source is server:/path or //server/share.
         address = next((one.removeprefix("addr=") for one in mount.options.split(",") if one.startswith("addr=")), "")
-        return DataHost(mount.source.lstrip("/").partition("/")[0].removesuffix(":"), address)
+        server = mount.source.lstrip("/").partition("/")[0].removesuffix(":")
+        return DataHost(server, address)
     if mount.kind in LOCAL_DISKS:
         return own
     return None
@@ -72,7 +78,7 @@ def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int
         logger.warning("%s", shown_url(f"input {root}: block locations unavailable, so maps run on any host: {error}"))
 
 
-def _open_web(root: str) -> Any:
+def _open_web(root: str) -> AbstractFileSystem:
     """Return the WebHDFS file system of a cluster's active NameNode, because hdfs-native reports no block locations."""
     filesystem, _ = open_filesystem(f"{root}/")
     if scheme_of(root) == "webhdfs":
@@ -92,10 +98,12 @@ def _open_web(root: str) -> Any:
     raise OSError("; ".join(problems))
 
 
-def _web_blocks(filesystem: Any, path: str) -> list[Extent]:
+def _web_blocks(filesystem: AbstractFileSystem, path: str) -> list[Extent]:
     """Return a file's blocks using GET_BLOCK_LOCATIONS, since older NameNodes lack GETFILEBLOCKLOCATIONS."""
     extents = []
-    for block in call_webhdfs(filesystem, "GET_BLOCK_LOCATIONS", path).json()["LocatedBlocks"]["locatedBlocks"]:
+    response = call_webhdfs(filesystem, "GET_BLOCK_LOCATIONS", path).json()
+    for block in response["LocatedBlocks"]["locatedBlocks"]:
         hosts = tuple(DataHost(node["hostName"], node["ipAddr"]) for node in block["locations"])
-        extents.append(Extent(block["startOffset"], block["startOffset"] + block["block"]["numBytes"], hosts))
+        start = block["startOffset"]
+        extents.append(Extent(start, start + block["block"]["numBytes"], hosts))
     return extents

@@ -49,16 +49,17 @@ def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
 def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
     """Return False only if an absolute path traverses only local disks. Never touches other mounts."""
     for prefix in accumulate(path.split("/"), "{}/{}".format):
-        if (prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS) or os.path.islink(prefix):
+        is_remote = prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS
+        if is_remote or os.path.islink(prefix):
             return True
     return "" not in mounts
 
 
 def is_on_overlay(url: str) -> bool:
     """Return whether a URL is on an overlay file system, whose writes never reach the lower directory."""
-    mount = None
-    if is_local(url):
-        mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts())
+    if not is_local(url):
+        return False
+    mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts())
     return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
 
 

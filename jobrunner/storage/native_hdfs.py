@@ -22,7 +22,9 @@ logger = logging.getLogger(__name__)
 
 WAIT_S_MAX = 180.0  # Less than the default attempt.timeout_ms.
 _RETRY_S = 0.5
-_RPC_PORT, _HTTP_ADDRESS = 8020, "0.0.0.0:9870"  # Hadoop's defaults.
+# Hadoop's defaults.
+_RPC_PORT = 8020
+_HTTP_ADDRESS = "0.0.0.0:9870"
 # Without a standby NameNode, there is nothing to fail over to. The library would retry for minutes without a message.
 _SINGLE_NAME_NODE = {"dfs.client.failover.max.attempts": "3"}
 _RPC_ERROR = re.compile(r'\w+\("(?:\w+\.)+(\w+)", "(.*)"\)', re.DOTALL)
@@ -31,10 +33,12 @@ _RESTARTING = re.compile(
     r"(?i)connection ?(refused|reset)|broken ?pipe|listener disconnected|turned off automatically|RetriableException"
 )
 _ERRNOS = {
-    "AccessControlException": errno.EACCES, "ParentNotDirectoryException": errno.ENOTDIR,
-    "InvalidPathException": errno.EINVAL, "DSQuotaExceededException": errno.EDQUOT,
+    "AccessControlException": errno.EACCES,
+    "ParentNotDirectoryException": errno.ENOTDIR,
+    "InvalidPathException": errno.EINVAL,
+    "DSQuotaExceededException": errno.EDQUOT,
     "NSQuotaExceededException": errno.EDQUOT,
-}  # fmt: skip
+}
 
 # A client's destructor waits for the client's threads, so it must never run in a fork. fsspec keeps file systems for
 # the life of a process too, but releases them in every fork.
@@ -51,18 +55,25 @@ class NativeHdfs(BaseFileSystem):
 
     def __init__(self, server: str, **settings: Any) -> None:
         url = urlsplit(server)
-        for name in ["user"] if url.username else [name for name in settings if "." not in name]:
+        unknown = [name for name in settings if "." not in name]
+        if url.username:
+            unknown.insert(0, "user")
+        if unknown:
             allowed = "Hadoop's settings, such as dfs.replication; HADOOP_USER_NAME chooses the user"
-            raise ValueError(f"found the option {name}, allowed: {allowed}")
+            raise ValueError(f"found the option {unknown[0]}, allowed: {allowed}")
         self.protocol = url.scheme
         self._settings = {
             name: str(value).lower() if type(value) is bool else str(value) for name, value in settings.items()
         }
-        host, port = url.netloc.removesuffix(f":{url.port}"), url.port  # The name of a nameservice is case-sensitive.
+        host = url.netloc.removesuffix(f":{url.port}")  # Not `hostname`: the name of a nameservice is case-sensitive.
+        port = url.port
         if host and not port and url.scheme == "hdfs" and f"dfs.ha.namenodes.{host}" not in self._configuration():
             port = _RPC_PORT
+        options = self._settings
+        if port:
+            options = _SINGLE_NAME_NODE | self._settings
         try:
-            super().__init__(host, port, **(_SINGLE_NAME_NODE if port else {}) | self._settings)
+            super().__init__(host, port, **options)
         except RuntimeError as error:
             raise ValueError(f"{error}: name the NameNode, as in hdfs://host:8020/, or set HADOOP_CONF_DIR") from error
         _clients.append(self.client)
@@ -71,8 +82,10 @@ class NativeHdfs(BaseFileSystem):
     @classmethod
     def _strip_protocol(cls, path: str) -> str:
         """The library's version drops everything from a #, ? or ;, so it would read and delete other paths."""
-        is_url = not path.startswith("/") and "://" in path
-        return "/" + (path.partition("://")[2].partition("/")[2] if is_url else path).strip("/")
+        if not path.startswith("/") and "://" in path:
+            _, _, rest = path.partition("://")
+            _, _, path = rest.partition("/")
+        return "/" + path.strip("/")
 
     def info(self, path: str, **_: Any) -> dict[str, Any]:
         return _with_mtime(super().info(path))
@@ -89,7 +102,8 @@ class NativeHdfs(BaseFileSystem):
         name = "dfs.namenode.http-address"
         host = self.host or urlsplit(settings.get("fs.defaultFS", "")).netloc.partition(":")[0]
         of_nameservice = [value for key, value in settings.items() if f"{key}.".startswith(f"{name}.{host}.")]
-        return of_nameservice or [f"{host}:{settings.get(name, _HTTP_ADDRESS).rpartition(':')[2]}"]
+        _, _, port = settings.get(name, _HTTP_ADDRESS).rpartition(":")
+        return of_nameservice or [f"{host}:{port}"]
 
     def _configuration(self) -> dict[str, str]:
         """Return the settings that the library uses, which it does not expose. Raises ValueError."""
@@ -146,10 +160,15 @@ class _PatientClient:
 
 def _os_error(error: Exception, path: str) -> OSError:
     """Convert an error of the library, without the NameNode's stack trace."""
-    remote = _RPC_ERROR.fullmatch(str(error))
-    text = _STACK_TRACE.sub("", f"{remote[1]}: {remote[2]}" if remote else str(error))
-    text = " ".join(text.replace("\\n", " ").replace('\\"', '"').split())
     if isinstance(error, FileNotFoundError):
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-    number = errno.EEXIST if isinstance(error, FileExistsError) else _ERRNOS.get(remote[1] if remote else "")
-    return OSError(number or REMOTE_IO_ERROR, text, path)
+    text = str(error)
+    number = REMOTE_IO_ERROR
+    if remote := _RPC_ERROR.fullmatch(text):
+        java_class, message = remote.groups()
+        text = f"{java_class}: {message}"
+        number = _ERRNOS.get(java_class, number)
+    if isinstance(error, FileExistsError):
+        number = errno.EEXIST
+    text = _STACK_TRACE.sub("", text).replace("\\n", " ").replace('\\"', '"')
+    return OSError(number, " ".join(text.split()), path)

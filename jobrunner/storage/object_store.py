@@ -13,15 +13,20 @@ Paths are fsspec paths ("bucket/key"). A version is the store's etag or generati
 library errors are converted to OSError, whose errno indicates whether a retry may succeed.
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 
 from jobrunner.errors import CommitRefused, JobrunnerError
 from jobrunner.storage.urls import shown_url
 from jobrunner.system.portable import REMOTE_IO_ERROR
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
 
 Kind = Literal["multipart", "move", "manifest"]
 
@@ -49,7 +54,7 @@ class Staged(msgspec.Struct, frozen=True):
     pieces: list[str] = []  # Etags of the upload's parts.
 
 
-def create_or_read(store: "ObjectStore", path: str, data: bytes) -> tuple[bytes, str]:
+def create_or_read(store: ObjectStore, path: str, data: bytes) -> tuple[bytes, str]:
     """Create a file unless it exists. Return its content, and its version if it already existed.
 
     If several callers race with different data, all of them get the winner's data.
@@ -157,7 +162,7 @@ def to_os_error(error: BaseException, path: str) -> Exception:
 class FsspecSink:
     """A sink that writes through fsspec. The file appears at `staged.source` when it is closed."""
 
-    def __init__(self, filesystem: Any, staged: Staged, options: dict[str, Any] | None = None) -> None:
+    def __init__(self, filesystem: AbstractFileSystem, staged: Staged, options: dict[str, Any] | None = None) -> None:
         self.staged = staged
         self._filesystem = filesystem
         self._options = options or {}
@@ -183,7 +188,10 @@ class FsspecSink:
         self._file = None
         if file is not None:
             try:  # Some filesystems cannot discard a partial file. It then appears, and cleanup deletes it.
-                file.discard() if hasattr(file, "discard") else file.close()
+                if hasattr(file, "discard"):
+                    file.discard()
+                else:
+                    file.close()
             except Exception as error:
                 raise to_os_error(error, self.staged.source) from error
 
@@ -203,7 +211,7 @@ class GenericStore:
     kind: Kind = "manifest"
     can_withdraw = False
 
-    def __init__(self, filesystem: Any, scheme: str) -> None:
+    def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
         self.filesystem = filesystem
         self.honours_create = scheme in _ATOMIC_CREATE
 

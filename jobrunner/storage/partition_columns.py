@@ -19,9 +19,18 @@ from jobrunner.spec.plan_values import InputFile
 
 # The column types that directory names can hold, with the names of their Arrow types.
 PARTITION_TYPES = {
-    "null": "string", "str": "string", "date": "date32", "int": "int64", "uint": "uint64",
-    **{name: name for name in ("int8", "int16", "int32", "uint8", "uint16", "uint32")},
-}  # fmt: skip
+    "null": "string",
+    "str": "string",
+    "date": "date32",
+    "int": "int64",
+    "uint": "uint64",
+    "int8": "int8",
+    "int16": "int16",
+    "int32": "int32",
+    "uint8": "uint8",
+    "uint16": "uint16",
+    "uint32": "uint32",
+}
 
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _ESCAPED = re.compile(r"(?![A-Za-z0-9_.~-])[\x00-\x7f]")
@@ -42,7 +51,8 @@ def describe_hidden_field(partition_by: Sequence[str], fields: Iterable[str]) ->
     """Describe a field that a partition column would replace in readers that ignore case, or return ""."""
     columns = {name.lower(): name for name in partition_by}
     for field in fields:
-        if (column := columns.get(field.lower(), field)) != field:
+        column = columns.get(field.lower(), field)
+        if column != field:
             reason = "so DuckDB and Spark would read only one of them; rename one"
             return f"partition_by: the fields {column!r} and {field!r} differ only in case, {reason}"
     return ""
@@ -95,7 +105,7 @@ def partition_types(name: str, columns: Mapping[str, ColumnType]) -> dict[str, s
 def typed_values(texts: Mapping[str, str | None], types: Mapping[str, str]) -> dict[str, Any]:
     """Convert the partition columns of a jobrunner output to their types."""
 
-    def typed(text: str | None, kind: str) -> Any:
+    def typed(text: str | None, kind: str) -> str | int | date | None:
         if text is None or kind == "string":
             return text
         if kind == "date32":

@@ -7,14 +7,19 @@ an abort may still succeed after the abort has returned. If s3fs retries a condi
 This module uses the session, credentials, retries and event loop of s3fs, but not its listings, `mv` or transactions.
 """
 
+from __future__ import annotations
+
 import asyncio
 import errno
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from jobrunner.storage.object_store import UNKNOWN_REQUEST, Head, Kind, Sink, Staged, to_os_error
+
+if TYPE_CHECKING:
+    from s3fs import S3FileSystem
 
 _PART_BYTES = 8 << 20
 _PARTS_IN_FLIGHT = 3  # Per file. Each part is held in memory.
@@ -27,7 +32,7 @@ class S3Store:
     kind: Kind = "multipart"
     can_withdraw = True
 
-    def __init__(self, filesystem: Any) -> None:
+    def __init__(self, filesystem: S3FileSystem) -> None:
         self._filesystem = filesystem
         self.honours_create = True  # Becomes False once the server rejects conditional requests as unsupported.
 
@@ -35,7 +40,7 @@ class S3Store:
         """Call an S3 API method. This is the only use of s3fs's private API: its public `call_s3` always blocks."""
         return cast("Coroutine[Any, Any, Any]", self._filesystem._call_s3(method, **arguments))
 
-    def start(self, method: str, path: str, **arguments: Any) -> "Future[Any]":
+    def start(self, method: str, path: str, **arguments: Any) -> Future[Any]:
         """Start a request for an object on the s3fs event loop and return its future."""
         bucket, key, _ = self._filesystem.split_path(path)
         call = self._request(method, Bucket=bucket, Key=key, **arguments)
@@ -174,9 +179,7 @@ class S3Store:
     def _conditional(self, method: str, path: str, **arguments: Any) -> bool:
         try:
             self.call(method, path, **arguments)
-        except FileExistsError:
-            return False
-        except FileNotFoundError:  # A missing file counts as a version mismatch.
+        except (FileExistsError, FileNotFoundError):  # A missing file counts as a version mismatch.
             return False
         return True
 

@@ -19,9 +19,15 @@ _ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
 _OF_DEFAULT_CLUSTER = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
 _STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
 _COMPRESSED = {
-    ".gz": "gzip", ".bgz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".lz4": "lz4", ".snappy": "snappy",
+    ".gz": "gzip",
+    ".bgz": "gzip",
+    ".bz2": "bz2",
+    ".xz": "xz",
+    ".zst": "zstd",
+    ".lz4": "lz4",
+    ".snappy": "snappy",
     ".deflate": "deflate",
-}  # fmt: skip
+}
 # The leader applies these to the errors of jobs, so they must take linear time.
 _PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
 _NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
@@ -35,9 +41,8 @@ def plain_url(text: str, what: str = "URL") -> str:
     Raises SpecError for an ambiguous URL, or a malformed one that would otherwise be mistaken for a local path.
     """
     if text.startswith("/"):
-        match = None
-    else:
-        match = _SCHEME.match(text)
+        return text
+    match = _SCHEME.match(text)
     if match is None or os.path.lexists(f"{match['name']}:") or os.path.lexists(text):
         return text
     scheme = match["name"].lower()

@@ -113,11 +113,12 @@ def _python_command(main: Callable[[], None]) -> list[str]:
     """Return the command that runs `main` in a fresh interpreter, and make the sockets in `main` inheritable."""
     import pickle
 
-    def pass_socket(sock: socket.socket) -> Any:
+    def pass_socket(sock: socket.socket) -> tuple[Callable[[int], socket.socket], tuple[int]]:
         sock.set_inheritable(True)
         return _inherit_socket, (sock.fileno(),)
 
-    pickler = pickle.Pickler(data := io.BytesIO())
+    data = io.BytesIO()
+    pickler = pickle.Pickler(data)
     pickler.dispatch_table = {socket.socket: pass_socket}
     pickler.dump(main)
     code = f"import sys; sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}; "
@@ -200,7 +201,9 @@ def kill_group(pid: int) -> None:
 
     The fallback also kills descendants that left the group, because it cannot adopt them later.
     """
-    others = [] if LINUX else descendants(pid)
+    others = []
+    if not LINUX:
+        others = descendants(pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     for each in (pid, *others):  # The child may not have created its group yet.
@@ -221,15 +224,23 @@ def reap_child(pid: int = -1) -> tuple[int, int] | None:
     """
     status = None
     if LINUX:  # Kill the group first: the pid cannot be reused until the child is reaped.
-        dead = os.waitid(os.P_ALL if pid == -1 else os.P_PID, max(pid, 0), os.WEXITED | os.WNOWAIT | os.WNOHANG)
-        pid = dead.si_pid if dead is not None else 0
+        flags = os.WEXITED | os.WNOWAIT | os.WNOHANG
+        if pid == -1:
+            dead = os.waitid(os.P_ALL, 0, flags)
+        else:
+            dead = os.waitid(os.P_PID, pid, flags)
+        if dead is None:
+            return None
+        pid = dead.si_pid
     else:
         pid, status = os.waitpid(pid, os.WNOHANG)
     if not pid:
         return None
     with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises EPERM for a group of only zombies.
         os.killpg(pid, signal.SIGKILL)
-    return pid, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1] if status is None else status)
+    if status is None:
+        _, status = os.waitpid(pid, 0)
+    return pid, os.waitstatus_to_exitcode(status)
 
 
 def wait_for_child() -> None:
@@ -444,11 +455,15 @@ def pid_space() -> tuple[str, str]:
 
 def cpu_count() -> int:
     """Return the number of CPUs that this process may use: its affinity, or its cgroup's quota, rounded up."""
-    counts = [len(os.sched_getaffinity(0)) if LINUX else os.cpu_count() or 1]
+    if not LINUX:
+        return os.cpu_count() or 1
+    counts = [len(os.sched_getaffinity(0))]
     for group in _cgroups("cpu"):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
-            if len(numbers := _limits(group, *names)) == 2:
-                counts.append(math.ceil(numbers[0] / numbers[1]))
+            numbers = _limits(group, *names)
+            if len(numbers) == 2:
+                quota, period = numbers
+                counts.append(math.ceil(quota / period))
     return min(counts)
 
 
@@ -465,7 +480,9 @@ def is_zen_4() -> bool:
 def machine_bytes() -> int:
     """Return the memory of the machine, or the limit of this process's cgroup if that is less."""
     try:
-        sizes = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES if LINUX else int(psutil.virtual_memory().total)]
+        if not LINUX:
+            return int(psutil.virtual_memory().total)
+        sizes = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES]
     except (OSError, ValueError):
         return 0
     for group in _cgroups("memory"):
@@ -484,9 +501,14 @@ def _cgroups(controller: str) -> list[Path]:
     with contextlib.suppress(OSError):
         for line in _OWN_CGROUPS.read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            if not controllers or controller in controllers.split(","):
-                own = Path(path.lstrip("/"))
-                groups += [_CGROUPS / (controller if controllers else "") / one for one in (own, *own.parents)]
+            if not controllers:  # Version 2 has a single hierarchy.
+                root = _CGROUPS
+            elif controller in controllers.split(","):
+                root = _CGROUPS / controller
+            else:
+                continue
+            own = Path(path.lstrip("/"))
+            groups += [root / one for one in (own, *own.parents)]
     return list(dict.fromkeys(groups))
 
 

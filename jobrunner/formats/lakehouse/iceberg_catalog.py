@@ -34,7 +34,6 @@ from pyiceberg.table import Table as IcebergTable
 from pyiceberg.table import Transaction
 from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
-from pyiceberg.table.name_mapping import MappedField
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
@@ -514,7 +513,7 @@ def _stored_value(value: object) -> object:
     return value
 
 
-def _mapped_names(fields: Sequence[MappedField]) -> Iterator[tuple[int, list[str]]]:
+def _mapped_names(fields: Sequence[Any]) -> Iterator[tuple[int, list[str]]]:
     for field in fields:
         yield field.field_id, list(field.names)
         yield from _mapped_names(field.fields)
