@@ -101,7 +101,9 @@ def open_directory(path: str, cluster_id: str) -> Directory:
 
 def write_new_identity(path: str, cluster_id: str, number: int | None = None) -> None:
     """Assign a new uuid to the directory at `path`. Raises OSError."""
-    identity = {"uuid": uuid.uuid4().hex, "cluster_id": cluster_id} | ({} if number is None else {"number": number})
+    identity: dict[str, str | int] = {"uuid": uuid.uuid4().hex, "cluster_id": cluster_id}
+    if number is not None:
+        identity["number"] = number
     write_atomically(os.path.join(path, IDENTITY_FILE), json.dumps(identity).encode())
 
 
@@ -273,9 +275,14 @@ class Janitor:
     """The background cleanup task. `running` returns the jobs whose logs must be kept."""
 
     def __init__(
-        self, cluster_dir: str, *, jobs_max: int, running: Callable[[], set[JobId]], finished: Sequence[str] = (),
+        self,
+        cluster_dir: str,
+        *,
+        jobs_max: int,
+        running: Callable[[], set[JobId]],
+        finished: Sequence[str] = (),
         limits: ResumeSection = ResumeSection(),
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._finished = finished
         self._limits = limits
         self._prune_at = time.monotonic() + _PERIOD_S

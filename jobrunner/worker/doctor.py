@@ -54,10 +54,16 @@ async def _dial(config: AgentConfig, peer: DialTarget, timeout_ms: int) -> str:
     try:
         # Connect as a client: a master would interpret a closed worker connection as the worker's death.
         connection = await connect(
-            peer.address, cluster_id=config.cluster_id, cluster_token=config.cluster_token, role="client",
-            name=f"worker-{config.name}", expects=peer.identity, decode=message_decoder().decode,
-            settings=config.settings, timeout_s=timeout_ms / 1000,
-        )  # fmt: skip
+            peer.address,
+            cluster_id=config.cluster_id,
+            cluster_token=config.cluster_token,
+            role="client",
+            name=f"worker-{config.name}",
+            expects=peer.identity,
+            decode=message_decoder().decode,
+            settings=config.settings,
+            timeout_s=timeout_ms / 1000,
+        )
     except JobrunnerError as error:
         return str(error).removeprefix(peer.address).removeprefix(" cannot be reached").lstrip(": ")
     await connection.close()
@@ -96,9 +102,8 @@ class Inspector:
                 await self._replies.readuntil()  # The imports are done.
             timeout_s = request.timeout_ms / 1000
             async with asyncio.timeout(timeout_s):
-                finding: inspection.Finding = msgspec.json.decode(
-                    await self._replies.readuntil(), type=inspection.Finding
-                )
+                reply = await self._replies.readuntil()
+            finding: inspection.Finding = msgspec.json.decode(reply, type=inspection.Finding)
         except TimeoutError:
             failure = CheckFailed("timeout", f"no response within {timeout_s:g} s")
         except asyncio.IncompleteReadError:

@@ -116,11 +116,11 @@ def _marker_directory(url: str, kind: _Kind) -> str:
     """Return the nearest existing directory that is not an output, where a foreign file would fail the job."""
     if scheme_of(url) in _READ_ONLY:
         return ""
-    directory = _parent(url) if kind == "files" else url
-    while kind == "files" and glob.has_magic(directory) and directory != _parent(directory):
-        if _kind(directory) == "directory":
-            break
-        directory = _parent(directory)
+    directory = url
+    if kind == "files":
+        directory = _parent(url)
+        while glob.has_magic(directory) and directory != _parent(directory) and _kind(directory) != "directory":
+            directory = _parent(directory)
     if scheme_of(url) in _WITHOUT_DIRECTORIES:
         return f"{directory}/{ROOT}"  # Jobs write here too, so permissions for the output alone suffice.
     while (found := _kind(directory)) == "missing" and directory != _parent(directory):
@@ -154,10 +154,10 @@ def compare_url(request: CompareUrl) -> UrlComparison:
     if request.marker and _kind(request.marker) == "missing":
         return UrlComparison(sees_marker=False)
     # A listing avoids one request per file. Its URLs differ from the client's if the mount is behind a symlink.
+    listed = {}
     if sample.files:
-        listed = {file.url: file for file in list_first(sample.url, FILES_MAX + 1)[0]}
-    else:
-        listed = {}
+        files, _ = list_first(sample.url, FILES_MAX + 1)
+        listed = {file.url: file for file in files}
     digests = dict(zip((file.url for file in sample.files), sample.digests, strict=False))
     differences = ((file.url, _difference(file, listed.get(file.url), digests.get(file.url))) for file in sample.files)
     first = dict(islice(((url, text) for url, text in differences if text), _DIFFERENCES_MAX))
@@ -173,7 +173,8 @@ def compare_url(request: CompareUrl) -> UrlComparison:
             _delete(request.write_to)
         except Exception as error:
             write_error = write_error or f"cannot delete files: {_reason(error)}"
-    return UrlComparison(True, first, sample.is_complete and len(listed) > len(sample.files), write_error)
+    has_more = sample.is_complete and len(listed) > len(sample.files)
+    return UrlComparison(differences=first, has_more_files=has_more, write_error=write_error)
 
 
 def _difference(expected: InputFile, listed: InputFile | None, digest: str | None) -> str:
@@ -226,7 +227,10 @@ def _kind(url: str) -> _Kind:
 
 
 def _digest(file: InputFile) -> str:
-    return hashlib.sha256(read_head(file.url, _DIGEST_BYTES) if file.bytes else b"").hexdigest()
+    head = b""
+    if file.bytes:
+        head = read_head(file.url, _DIGEST_BYTES)
+    return hashlib.sha256(head).hexdigest()
 
 
 def _create(url: str) -> None:
@@ -241,8 +245,7 @@ def _delete(url: str) -> None:
 
 
 def _reason(error: Exception) -> str:
-    is_plain = isinstance(error, OSError | SpecError)
-    if is_plain:
+    if isinstance(error, OSError | SpecError):
         text = getattr(error, "strerror", None) or str(error)
     else:
         text = f"{type(error).__name__}: {error}"

@@ -30,7 +30,9 @@ from jobrunner.system.files import make_directories, start_of, write_atomically
 logger = logging.getLogger(__name__)
 
 STREAMS = ("stdout", "stderr", "traceback")
-_LOW_SHARE, _LOW_BYTES = 10, 1 << 30  # A disk is nearly full if less than 10% and less than 1 GiB is free.
+# A disk is nearly full if less than a tenth of it and less than 1 GiB is free.
+_LOW_SHARE = 10
+_LOW_BYTES = 1 << 30
 
 
 class Tail:
@@ -276,7 +278,8 @@ class LogStore:
 
     def keep(self, ended: Ended) -> None:
         """Upload the logs of a finished attempt in the background."""
-        if not self._url or not (isinstance(ended, Failed) or self._keeps_all) or isinstance(ended, CommitTaskDone):
+        is_wanted = isinstance(ended, Failed) or (self._keeps_all and not isinstance(ended, CommitTaskDone))
+        if not self._url or not is_wanted:
             return
         with self._lock:
             if self._waiting >= _WAITING_MAX:

@@ -97,8 +97,10 @@ class MemoryWatch:
             if size <= watched.limit:
                 continue
             warned = self._warned[watched.token] = before.get(watched.token, now)
-            late = size >= 2 * watched.limit or now - warned >= GRACE_S
-            yield watched, size if late else None
+            if size >= 2 * watched.limit or now - warned >= GRACE_S:
+                yield watched, size
+            else:
+                yield watched, None
 
 
 def memory_message(size: int, limit: int) -> str:
@@ -133,4 +135,5 @@ def worker_capacity(
         milli_cpus = 1_000 * slots
     else:
         milli_cpus = 1_000 * cpu_count() // workers
-    return Capacity(milli_cpus, memory_share(settings.worker.memory_bytes, slots=slots) * slots, len(gpus)), gpus
+    memory_bytes = memory_share(settings.worker.memory_bytes, slots=slots) * slots
+    return Capacity(milli_cpus, memory_bytes, len(gpus)), gpus

@@ -92,9 +92,10 @@ def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> 
     delay_s = 0.0
     for token in ended:
         start = attempts[token].start
-        if has_unfinished_successor(attempts, token) or (
-            start.after and has_unfinished_successor(attempts, start.after)
-        ):
+        is_chain_running = has_unfinished_successor(attempts, token)
+        if start.after and not is_chain_running:
+            is_chain_running = has_unfinished_successor(attempts, start.after)
+        if is_chain_running:
             delay_s = CHAIN_DELAY_S
         elif start.kind is TaskKind.CLEANUP and attempts[token].owner != start.attempt.job:
             delay_s = max(delay_s, BATCH_DELAY_S)
@@ -113,8 +114,9 @@ def has_result(report: Ended) -> bool:
 def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
     """Start preparing an attempt, passing along its predecessor's map output, if any."""
     attempt.phase = Phase.PREPARING
-    source = before.report if before is not None else None
-    return Prepare(attempt.start, source if isinstance(source, MapDone) else None)
+    if before is not None and isinstance(before.report, MapDone):
+        return Prepare(attempt.start, before.report)
+    return Prepare(attempt.start)
 
 
 def outputs_here(start: Start, done: MapDone, owner: BlockOwner) -> MapOutputs:
@@ -249,8 +251,7 @@ class Attempts:
                 actions += self._kill(number, "session expired")
         return actions
 
-    # --- local events
-    # ----------------------------------------------------------------------------------------------------
+    # --- local events ------------------------------------------------------------------------------------------------
 
     def prepared(self, token: Token, timeout_s: float, owner: SlotOwner | None = None) -> list[Action]:
         """Mark an attempt as ready, with a progress timeout of `timeout_s`. The slot owner defaults to its job."""
@@ -268,9 +269,8 @@ class Attempts:
             return []
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
         if any(slot.owner == owner for slot in slots):
-            free = 0
-        else:
-            free = self.slots_max - sum(slot.width for slot in slots)
+            return []
+        free = self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner) for _ in range(min(count, free))]
 
     def end_idle(self, owner: SlotOwner) -> list[Action]:
@@ -329,11 +329,10 @@ class Attempts:
         slot.step(SlotEvent.RECALLED)
         self._requeue(slot, tokens)
         actions: list[Action] = []
-        first = None
-        if slot.queue:
+        if slot.queue and not slot.is_dying:
             first = self._attempts[slot.queue[0]]
-        if first is not None and first.withdrawn and not slot.is_dying:
-            actions = self._stop_running(first, slot, first.withdrawn)
+            if first.withdrawn:
+                actions = self._stop_running(first, slot, first.withdrawn)
         return actions + self._fill_slots()
 
     def slot_exited(
@@ -420,15 +419,18 @@ class Attempts:
     @property
     def report_delay_s(self) -> float:
         """The batching delay for pending reports. Batching matters because each Report becomes a log entry."""
-        is_busy = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values()) >= self.slots_max
-        return max(BATCH_DELAY_S if is_busy else 0.0, delay_of(self._attempts, self._ended))
+        waiting = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values())
+        delay_s = delay_of(self._attempts, self._ended)
+        if waiting >= self.slots_max:
+            return max(BATCH_DELAY_S, delay_s)
+        return delay_s
 
     def running_on(self, number: int) -> Start | None:
         """Return the attempt that a slot is running, if any."""
         slot = self._slots.get(number)
-        attempt = None
-        if slot is not None and slot.queue:
-            attempt = self._attempts.get(slot.queue[0])
+        if slot is None or not slot.queue:
+            return None
+        attempt = self._attempts.get(slot.queue[0])
         if attempt is None:
             return None
         return attempt.start
@@ -460,7 +462,8 @@ class Attempts:
             return [Refuse(f"{start.attempt}: token {start.token} is not above {self.token_peak}")]
         self.token_peak = start.token
         before = self._attempts.get(start.after)
-        if start.after and (before is None or (before.report is not None and not has_result(before.report))):
+        has_failed = before is not None and before.report is not None and not has_result(before.report)
+        if start.after and (before is None or has_failed):
             return [Refuse(f"{start.attempt}: its predecessor has no result on this worker")]
         attempt = self._attempts[start.token] = LocalAttempt(start)
         if before is not None:
@@ -511,8 +514,9 @@ class Attempts:
         self._drop(attempt.start.token)
         slot.remove(attempt.start.token)
         slot.end = None
-        actions: list[Action] = [] if slot.is_dying else self._kill(attempt.slot, why)
-        return [*actions, DeleteFiles(attempt.start)]
+        if slot.is_dying:
+            return [DeleteFiles(attempt.start)]
+        return [*self._kill(attempt.slot, why), DeleteFiles(attempt.start)]
 
     def _forget(self, item: Forget) -> list[Action]:
         actions: list[Action] = []
@@ -547,8 +551,9 @@ class Attempts:
 
     def _kill(self, number: int, why: str) -> list[Action]:
         slot = self._slots[number]
-        prefetched = any(self._attempts[token].phase is Phase.PREFETCHED for token in slot.queue)
-        recall = self._recall(number) if prefetched else []
+        recall: list[Action] = []
+        if any(self._attempts[token].phase is Phase.PREFETCHED for token in slot.queue):
+            recall = self._recall(number)
         slot.step(SlotEvent.KILL)
         return [*recall, KillSlot(number, why)]
 
@@ -589,18 +594,22 @@ class Attempts:
 
         Idle slots of other owners are killed if there is no capacity for a new slot.
         """
-        owner = attempt.owner if user else None
         size = attempt.start.size
+        owner: SlotOwner | None
         if user:
+            owner = attempt.owner
             slots_max = self.slots_max
         else:
+            owner = None
             slots_max = self.commit_slots_max
         choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
         if not choice.idle and attempt.start.inputs and (queued := self._queue(attempt)):
             return queued  # Queueing is faster than forking a new slot.
         actions = [action for idle in choice.to_evict for action in self._kill(idle, "evicted for another job")]
         if not choice.has_capacity:
-            return actions or (self._queue(attempt) if user else [])
+            if user and not actions:
+                return self._queue(attempt)
+            return actions
         if not choice.idle:
             actions.append(self._open_slot(owner, size.slots, choice.gpus))
         return [*actions, self._send(choice.idle or self._slot_last, attempt)]

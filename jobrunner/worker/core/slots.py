@@ -235,15 +235,13 @@ def choose_slot(
         used -= slots[to_evict[-1]].width
     if used + size.slots > slots_max:
         return SlotChoice(has_capacity=False)
-    if size.gpus:
-        taken = {gpu for slot in slots.values() for gpu in slot.gpus}
-    else:
-        taken = set()
+    if not size.gpus:
+        return SlotChoice(to_evict=tuple(to_evict))
+    taken = {gpu for slot in slots.values() for gpu in slot.gpus}
     free = tuple(gpu for gpu in gpus if gpu not in taken)[: size.gpus]
     if len(free) < size.gpus:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
-        return SlotChoice(
-            to_evict=tuple(number for number in idle + to_evict if slots[number].gpus), has_capacity=False
-        )
+        holders = tuple(number for number in idle + to_evict if slots[number].gpus)
+        return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free)
 
 
@@ -291,7 +289,9 @@ class SlotOwners:
     def take_unused(self, now: float, busy: Callable[[], Container[SlotOwner]]) -> list[SlotOwner]:
         """Remove and return the shared owners whose idle timeout has expired."""
         old = [owner for owner, used_at in self._used_at.items() if now - used_at > _UNUSED_S]
-        known = busy() if old else ()
+        if not old:
+            return []
+        known = busy()
         unused = [owner for owner in old if owner not in known]
         for owner in unused:
             del self._used_at[owner]

@@ -131,13 +131,21 @@ class Agent:
         """Run until `stop` is called or a fatal error occurs. Return the exit status."""
         config = self.config
         delete_leftovers(self._directory)
-        host, port = split_address(bound := await self._server.start(config.listening, config.host, config.port))
+        bound = await self._server.start(config.listening, config.host, config.port)
+        host, port = split_address(bound)
         self.address = join_address(config.advertised_host or host, config.advertised_port or port)
         self._masters = MasterClient(
-            config.masters, cluster_id=config.cluster_id, cluster_token=config.cluster_token, role="worker",
-            identity=self._directory.uuid, name=f"worker-{config.name}", decode=self._decoder.decode,
-            on_push=self._on_push, on_request=self._on_request, settings=self._settings,
-        )  # fmt: skip
+            config.masters,
+            cluster_id=config.cluster_id,
+            cluster_token=config.cluster_token,
+            role="worker",
+            identity=self._directory.uuid,
+            name=f"worker-{config.name}",
+            decode=self._decoder.decode,
+            on_push=self._on_push,
+            on_request=self._on_request,
+            settings=self._settings,
+        )
         parts = WorkerParts(
             config=config, core=self._core, masters=self._masters, server=self._server, totals=self._totals
         )
@@ -145,15 +153,25 @@ class Agent:
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings, config.cluster_dir)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(
-            config.cluster_dir, jobs_max=jobs_max, running=self._artifacts.jobs, finished=self._finished,
+            config.cluster_dir,
+            jobs_max=jobs_max,
+            running=self._artifacts.jobs,
+            finished=self._finished,
             limits=self._settings.resume,
-        )  # fmt: skip
-        if self._directory.number is None:
+        )
+        number = self._directory.number
+        if number is None:
             number = config.name
-        else:
-            number = self._directory.number
-        identity = self._directory.uuid, uuid.uuid4().hex, number, self.address, os.getpid()
-        hello = RegisterWorker(*identity, this_host(), config.slots, config.capacity)
+        hello = RegisterWorker(
+            directory=self._directory.uuid,
+            process=uuid.uuid4().hex,
+            name=number,
+            address=self.address,
+            pid=os.getpid(),
+            host=this_host(),
+            slots=config.slots,
+            capacity=config.capacity,
+        )
         self._session = MasterSession(
             owner=self,
             core=self._core,
@@ -206,7 +224,9 @@ class Agent:
 
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
-        error = None if task.cancelled() else task.exception()
+        if task.cancelled():
+            return
+        error = task.exception()
         if isinstance(error, JobrunnerError):
             logger.error("%s", error)
             self.stop(error.exit_status)
@@ -338,17 +358,18 @@ class Agent:
         if start.kind in _LAST_TASKS:
             self._pool.forget(start.attempt.job)
         plan = self._artifacts.cached_plan(start.plan)
-        if (
-            plan is not None
-            and (start.kind not in USER_KINDS or self._pool.has_imported(self._owners.owner(plan)))
-            and self._artifacts.cached_outputs(start) is not None
-        ):
+        if plan is not None and self._is_prepared(start, plan):
             # Fast path: avoid creating an asyncio task for each of thousands of short attempts.
             asyncio.get_running_loop().call_soon(self._on_prepared, start, plan)
             return
         task = asyncio.create_task(self._fetch_artifacts(start))
         self._preparing[start.token] = task
         task.add_done_callback(lambda done: self._preparing.pop(start.token, None))
+
+    def _is_prepared(self, start: Start, plan: JobPlan) -> bool:
+        if start.kind in USER_KINDS and not self._pool.has_imported(self._owners.owner(plan)):
+            return False
+        return self._artifacts.cached_outputs(start) is not None
 
     def _on_prepared(self, start: Start, plan: JobPlan) -> None:
         timeout_s = plan.attempt.timeout_ms / 1000
@@ -378,7 +399,8 @@ class Agent:
             except (UnknownJob, JobEnded) as error:
                 return self._fail(start, EndCause.OPERATOR, str(error))
             except (Unavailable, CorruptData, Refused) as error:  # Another master may have an intact copy.
-                refusals += not isinstance(error, Unavailable)
+                if not isinstance(error, Unavailable):
+                    refusals += 1
                 if refusals > _REFUSALS_MAX:
                     return self._fail(start, EndCause.STORAGE, f"cannot fetch the attempt's artifacts: {error}")
                 logger.warning("%s: retrying fetch: %s", start.attempt, error)
@@ -399,7 +421,8 @@ class Agent:
             is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has since finished.
             if is_known and len(self._idle_owners()) < _IDLE_MAX:
                 await self._import_modules(start, plan)
-                if self._pool.can_fork(owner := self._owners.owner(plan)):
+                owner = self._owners.owner(plan)
+                if self._pool.can_fork(owner):
                     first_tasks = sum(stage.tasks for stage in plan.stages if not stage.edges)
                     self.perform(self._core.expect(owner, first_tasks))
 
@@ -554,15 +577,18 @@ class Agent:
                 log.traceback(self.without_secrets(failed).traceback)
 
     def _keep_for_replay(self, start: Start | None) -> None:
-        plan = None
-        if start is not None and start.kind in USER_KINDS:
-            plan = self._artifacts.cached_plan(start.plan)
-        if start is not None and plan is not None:
-            files = {"plan": blob_file(self._directory, start.plan), "code": blob_file(self._directory, plan.code)}
-            large = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
-            self._has_replay_blobs |= {plan.job} if large else set()
-            with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
-                keep_for_replay(self.config.cluster_dir, plan.job, **files, large_blobs=large)
+        if start is None or start.kind not in USER_KINDS:
+            return
+        plan = self._artifacts.cached_plan(start.plan)
+        if plan is None:
+            return
+        plan_file = blob_file(self._directory, start.plan)
+        code_file = blob_file(self._directory, plan.code)
+        large = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
+        if large:
+            self._has_replay_blobs.add(plan.job)
+        with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
+            keep_for_replay(self.config.cluster_dir, plan.job, plan=plan_file, code=code_file, large_blobs=large)
 
     async def _prune_replay_blobs(self, job: JobId) -> None:
         """Delete the large blobs that were kept for replay, except those of the latest job that did not commit."""

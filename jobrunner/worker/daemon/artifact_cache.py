@@ -139,7 +139,8 @@ class ArtifactCache:
             dropped |= {plan, self._plans.pop(plan).code}
         if running <= self.jobs():  # All needed blobs are known, so the rest were piggybacked but never used.
             dropped |= {Hash(name) for _, name in self._files}
-        used = {kept.code for kept in self._plans.values()} | set(self._plans).union(*self._large.values())
+        used = set(self._plans) | {kept.code for kept in self._plans.values()}
+        used.update(*self._large.values())
         for blob in dropped - used:
             self._files.pop(("blob", blob), None)
             self._files.pop(("large", blob), None)
@@ -171,7 +172,8 @@ class ArtifactCache:
         return self._keep_outputs(key, whole)
 
     def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> Outputs:
-        return keep_outputs(self._directory, JobId(key[1]), "-".join((key[0], *key[2:])), outputs)
+        kind, job, *rest = key
+        return keep_outputs(self._directory, JobId(job), "-".join((kind, *rest)), outputs)
 
     async def _once(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return an artifact, coalescing concurrent fetches. If the fetch fails, all waiters get the error."""

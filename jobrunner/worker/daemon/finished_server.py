@@ -45,11 +45,13 @@ def serve_finished(server: RpcServer, root: str, limits: ResumeSection) -> None:
 
     def file(request: web.Request) -> web.StreamResponse:
         name = f"{_lineage(request)}/{_checked(request.match_info['name'], FILE)}"
+        path = f"{root}/{name}"
         if "length" in request.query:
-            start, length = (int(_checked(request.query.get(key), _NUMBER)) for key in ("start", "length"))
-            return web.Response(body=store.read(name, start, min(length, os.path.getsize(f"{root}/{name}"))))
-        os.stat(f"{root}/{name}")
-        return web.FileResponse(f"{root}/{name}")
+            start = int(_checked(request.query.get("start"), _NUMBER))
+            length = int(_checked(request.query["length"], _NUMBER))
+            return web.Response(body=store.read(name, start, min(length, os.path.getsize(path))))
+        os.stat(path)  # Raises the error here, where it becomes a status.
+        return web.FileResponse(path)
 
     def delete(request: web.Request) -> web.StreamResponse:
         store.delete(_lineage(request))

@@ -135,7 +135,6 @@ class MasterSession:
             self._batching = loop.call_at(self._batching_since + delay_s, self._end_batching)
         else:
             self._batching = None
-        if not delay_s:
             self._report_due.set()
 
     def _end_batching(self) -> None:
@@ -180,9 +179,9 @@ class MasterSession:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         for task in done:
-            error = None
-            if not task.cancelled():
-                error = task.exception()
+            if task.cancelled():
+                continue
+            error = task.exception()
             if error is not None and not isinstance(error, SessionEnded):
                 raise error
 
@@ -290,9 +289,10 @@ class MasterSession:
 
     def _shorten_tail(self, report: Ended) -> Ended:
         """Truncate a failed attempt's log tail so that the report fits, regardless of attempt.tail_bytes_max."""
-        if not isinstance(report, Failed) or len(report.tail) <= self._bytes_max // _CHAR_BYTES_MAX:
+        chars_max = self._bytes_max // _CHAR_BYTES_MAX
+        if not isinstance(report, Failed) or len(report.tail) <= chars_max:
             return report
-        return msgspec.structs.replace(report, tail=report.tail[-(self._bytes_max // _CHAR_BYTES_MAX) :])
+        return msgspec.structs.replace(report, tail=report.tail[-chars_max:])
 
     def _fail_if_too_large(self, report: Ended) -> Ended:
         """Replace an oversized result with a fatal failure. Otherwise it would be retried forever."""

@@ -243,7 +243,9 @@ class ChildOutput:
     @property
     def attempts(self) -> int:
         """Number of unfinished attempts."""
-        return len(self._logs) - self._first_ended
+        if self._first_ended:
+            return len(self._logs) - 1
+        return len(self._logs)
 
     def add_attempt(self, make_log: MakeLog) -> None:
         """Append an attempt to the child's queue."""

@@ -122,18 +122,16 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = plan.find_stage(start.attempt.stage)
+    files = []
     if spec and spec.reads_splits:
         files = [file_range.file for file_range in plan.splits[plan.split_of(start.attempt)]]
-    else:
-        files = []
     files = [file for file in files if plan.inputs[file].is_external]
     if isinstance(error, InputChanged):
         changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
-    name = None
+    suspects = files
     if isinstance(error, OSError) and error.filename:
-        name = str(error.filename)
-    suspects = [file for file in files if name and plan.inputs[file].url.endswith(name)] or files
+        suspects = [file for file in files if plan.inputs[file].url.endswith(str(error.filename))] or files
     checks = [_input_check(path_of_file(plan.input_paths, file), plan.inputs[file]) for file in suspects[:1]]
     if spec:
         writes = spec.final
@@ -204,7 +202,7 @@ def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> De
             if isinstance(error, OSError) and error.errno in _FULL:
                 return None
             denial = _denial(path, error)
-            tries = tries - 1
+            tries -= 1
             if denial.kind is not DenialKind.TEMPORARY or not tries:
                 return denial
         time.sleep(pause_s)
@@ -212,9 +210,8 @@ def _try(path: int, check: Callable[[], None], tries: int, pause_s: float) -> De
 
 def _denial(path: int, error: Exception) -> Denial:
     if isinstance(error, InputChanged):
-        return Denial(
-            path, DenialKind.MISSING if error.fields["is_missing"] else DenialKind.CHANGED, error.fields["how"]
-        )
+        kind = DenialKind.MISSING if error.fields["is_missing"] else DenialKind.CHANGED
+        return Denial(path, kind, error.fields["how"])
     text = str(error)
     is_definite = isinstance(error, JobrunnerError | FileNotFoundError | PermissionError)
     if isinstance(error, OSError):

@@ -272,7 +272,8 @@ def _import_numpy() -> None:
     """
     spec = find_spec("numpy")
     is_wheel = spec is not None and os.path.isdir(os.path.dirname(spec.origin or "") + ".libs")
-    if not (is_wheel and portable.is_zen_4()) or os.environ.keys() & {_NUMPY_DISABLED, "NPY_ENABLE_CPU_FEATURES"}:
+    is_users_choice = _NUMPY_DISABLED in os.environ or "NPY_ENABLE_CPU_FEATURES" in os.environ
+    if not is_wheel or is_users_choice or not portable.is_zen_4():
         return
     os.environ[_NUMPY_DISABLED] = _AVX_512
     try:
@@ -331,8 +332,9 @@ def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pi
 
 
 def _job_server_main(fds: list[int], agent_pid: int) -> None:
-    sock = socket.socket(fileno=fds[0])
-    take_stdio(fds[1], fds[2])
+    agent_fd, out, err = fds
+    sock = socket.socket(fileno=agent_fd)
+    take_stdio(out, err)
     processes.begin_child([sock.fileno()])
     portable.adopt_orphans()
     open_stdio()
@@ -416,8 +418,9 @@ def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = N
 
 def _begin_slot(fds: list[int]) -> tuple[socket.socket, socket.socket]:
     """Initialize a slot process and return its agent socket and attempt socket."""
-    sock = socket.socket(fileno=fds[0])
-    attempts = socket.socket(fileno=fds[3])
-    take_stdio(fds[1], fds[2])
+    agent_fd, out, err, attempts_fd = fds
+    sock = socket.socket(fileno=agent_fd)
+    attempts = socket.socket(fileno=attempts_fd)
+    take_stdio(out, err)
     processes.begin_child([sock.fileno(), attempts.fileno()])
     return sock, attempts

@@ -178,10 +178,9 @@ class Pool:
     def can_fork(self, owner: SlotOwner) -> bool:
         """Return whether slots can be forked from the owner's fork server."""
         loaded = self._loaded.get(owner)
-        server = None
-        if loaded is not None:
-            server = loaded.fork_server
-        return server is not None and server.state is ForkServerState.READY
+        if loaded is None or loaded.fork_server is None:
+            return False
+        return loaded.fork_server.state is ForkServerState.READY
 
     def owners(self) -> list[SlotOwner]:
         """Return the owners that have processes, oldest first."""
@@ -229,10 +228,9 @@ class Pool:
             if message.threads <= 1 and not message.open_files and portable.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
             elif portable.CAN_FORK_USER_CODE:
-                threads = f"start threads at import ({message.threads} run)"
                 what = "leave files or connections open at import"
                 if message.threads > 1:
-                    what = threads
+                    what = f"start threads at import ({message.threads} run)"
                 self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports them separately")
         server.output.drain()
         self._end_import(server.job, message)

@@ -166,16 +166,19 @@ class SlotProcess:
         self._plan = self._code.plan
         if refusal := self._check_access(start, self._plan):
             return refusal
-        stage = self._stages[start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage]
-        self._spent = stage.stateful and start.kind is not TaskKind.MERGE  # A merge runs no user code.
+        if start.kind is TaskKind.MERGE:
+            stage = self._stages[start.inputs[0].stage]
+            self._spent = False  # A merge runs no user code.
+        else:
+            stage = self._stages[start.attempt.stage]
+            self._spent = stage.stateful
         may_share = not self._spent and is_tiny(stage.plan) and not stage.plan.brings_files
         count_before = 0
         if may_share:
             count_before = _count_threads_and_children()
         report = stage.run_attempt(run, progress, lambda: self._agent.send(ipc.InputFetched(start.token)))
-        self._spent |= (
-            may_share and _count_threads_and_children() > count_before
-        )  # The next attempt may belong to another job.
+        if may_share and _count_threads_and_children() > count_before:  # The next attempt may belong to another job.
+            self._spent = True
         return report
 
     def _check_access(self, start: Start, plan: JobPlan) -> Failed | None:
@@ -207,17 +210,20 @@ class SlotProcess:
         size = tree_bytes(os.getpid())
         if size <= self._memory_bytes:
             return  # The memory belonged to the previous attempt, or was only retained by the allocator.
-        limit, self._memory_bytes = self._memory_bytes, 0  # Raise only once, to protect the reporting code.
+        limit = self._memory_bytes
+        self._memory_bytes = 0  # Raise only once, to protect the reporting code.
         if limit:
             raise MemoryError(memory_message(size, limit))
 
 
 def _refuse_without_access(start: Start, plan: JobPlan) -> Failed | None:
     """Check the paths requested by the masters. Return a failure report if this host cannot access one of them."""
-    denials = check_paths(start, plan) if start.check else ()
-    message = "; ".join(denial.reason for denial in denials)
+    if not start.check:
+        return None
+    denials = check_paths(start, plan)
     if not denials:
         return None
+    message = "; ".join(denial.reason for denial in denials)
     return Failed(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials)
 
 
@@ -254,9 +260,15 @@ def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Faile
         print(sanitize("".join(traceback.format_exception(error))), end="", file=sys.stderr)
     start = run.start
     return Failed(
-        start.attempt, start.token, failure.cause, failure.message, traceback=failure.traceback,
-        position=failure.position, record=failure.record, ran_ms=ran_ms,
-    )  # fmt: skip
+        start.attempt,
+        start.token,
+        failure.cause,
+        failure.message,
+        traceback=failure.traceback,
+        position=failure.position,
+        record=failure.record,
+        ran_ms=ran_ms,
+    )
 
 
 def warm_up(directory: str) -> None:
@@ -266,9 +278,16 @@ def warm_up(directory: str) -> None:
     written to `directory`, which the agent empties if this process is killed.
     """
     plan = ShufflePlan(
-        reducers=1, hash_version=1, buffer_bytes_max=1 << 26, merge_runs_max=64, batch_rows_max=16_384,
-        fetch_bytes_max=1 << 20, fetch_retries_max=1, fetch_timeout_ms=1_000, compression="none",
-    )  # fmt: skip
+        reducers=1,
+        hash_version=1,
+        buffer_bytes_max=1 << 26,
+        merge_runs_max=64,
+        batch_rows_max=16_384,
+        fetch_bytes_max=1 << 20,
+        fetch_retries_max=1,
+        fetch_timeout_ms=1_000,
+        compression="none",
+    )
     with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk is harmless here.
         attempt = AttemptId(JobId("warm-up"), StageName("map"), 0, 0)
         token = Token(1)
