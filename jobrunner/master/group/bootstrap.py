@@ -2,7 +2,7 @@
 
     GET /testimony/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
 
-A new directory stores its own id in `record.json`. When the group is bootstrapped, the ids of the other new
+A new directory stores its own id in `founding.json`. When the group is bootstrapped, the ids of the other new
 directories are added to the file.
 """
 
@@ -165,10 +165,15 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         return web.Response(body=msgspec.json.encode(PeerStatus(new=record.directory, heard=heard)))
 
     server = RpcServer(
-        cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings,
-        handler=_NullHandler(), identity=config.member, name=f"master-{config.master_id}",
-        host_names=[split_address(config.address)[0]], admit=lambda _: waits_for(),
-    )  # fmt: skip
+        cluster_id=config.cluster_id,
+        cluster_token=config.cluster_token,
+        settings=config.settings,
+        handler=_NullHandler(),
+        identity=config.member,
+        name=f"master-{config.master_id}",
+        host_names=[split_address(config.address)[0]],
+        admit=lambda _: waits_for(),
+    )
     server.add_get(PATH + "{member}", handle)
     await server.start(sock, host, port)
     http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
@@ -180,9 +185,8 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
             wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_PROBES * timeout_s
             admission = admit_new(record.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
-                BootstrapRecord(record.directory, {one: response.new for one, response in peers.items()}).write(
-                    config.directory
-                )
+                heard = {one: response.new for one, response in peers.items()}
+                BootstrapRecord(record.directory, heard).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
             if time.monotonic() - reminded >= _REMIND_S:

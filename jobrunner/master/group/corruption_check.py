@@ -17,7 +17,8 @@ the I/O.
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -145,11 +146,15 @@ def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_Block]:
     yield _Block(1, _JOB_COST, lambda first, last: (job.exclusions, job.losses))
     yield _Block(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
     for events in (job.history.ordinary, job.history.notable):
-        yield _Block(len(events), _EVENT_COST, lambda first, last, e=events: e[first:last])  # type: ignore[misc]
+        yield _Block(len(events), _EVENT_COST, partial(_slice, events))
     for stage in job.all_stages():
         if stage.started:
-            winners: Mapping[int, Any] = state.locks.winners.get((job.submit.job, stage.spec.name), {})
-            yield _Block(len(stage.state), 1, lambda first, last, t=stage, w=winners: _rows(t, w, first, last))  # type: ignore[misc]
+            winners: Mapping[int, object] = state.locks.winners.get((job.submit.job, stage.spec.name), {})
+            yield _Block(len(stage.state), 1, partial(_rows, stage, winners))
+
+
+def _slice(items: Sequence[object], first: int, last: int) -> object:
+    return items[first:last]
 
 
 def _head(job: JobRecord) -> object:
@@ -177,7 +182,9 @@ def _head(job: JobRecord) -> object:
 
 def _sums(stage: Stage) -> object:
     sums = stage.sizes
-    return sums and (
+    if sums is None:
+        return None
+    return (
         list(sums.bytes.items()),
         list(sums.rows.items()),
         list(sums.keys.items()),
@@ -186,7 +193,7 @@ def _sums(stage: Stage) -> object:
     )
 
 
-def _rows(stage: Stage, winners: Mapping[int, Any], first: int, last: int) -> object:
+def _rows(stage: Stage, winners: Mapping[int, object], first: int, last: int) -> object:
     columns = [bytes(memoryview(getattr(stage, name))[first:last]) for name in _COLUMNS]
     by_partition = [getattr(stage, name) for name in _BY_PARTITION]
     found = [[(p, of[p]) for p in range(first, last) if p in of] if of else [] for of in (*by_partition, winners)]

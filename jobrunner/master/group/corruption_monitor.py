@@ -53,9 +53,8 @@ class CorruptionMonitor:
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
         """Forward an applied entry to the check. Raises CorruptData if this master must stop."""
-        if isinstance(command, HashState) and not (
-            command.source or command.row
-        ):  # The injected corruption is in the first part.
+        # The injected corruption is in the first part.
+        if isinstance(command, HashState) and not command.source and not command.row:
             _inject_corruption(state)
         self._check.applied(index, command, state)
 

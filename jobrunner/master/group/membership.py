@@ -42,7 +42,8 @@ _ISOLATED_S = 3.0  # After this long without a leader, a master checks with its 
 
 def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
     """Return events for the masters that joined, were promoted or were removed."""
-    known, found = ({one.member: one for one in group.masters} for group in (before, after))
+    known = {one.member: one for one in before.masters}
+    found = {one.member: one for one in after.masters}
     new = [one for id, one in found.items() if known.get(id) != one]
     added = [(one, "votes" if one.votes else "joined as a learner") for one in new]
     gone = [(one, "removed") for id, one in known.items() if id not in found]
@@ -197,7 +198,7 @@ class GroupMembership:
         loop = asyncio.get_running_loop()
         responsive = 0
         needed = 0
-        voters = set[MemberId]()
+        voters: set[MemberId] = set()
         since = loop.time()
         while loop.time() - since < section.election_ms / 1000:
             await asyncio.sleep(section.heartbeat_ms / 1000)
@@ -218,8 +219,10 @@ class GroupMembership:
         self._leading()
         raise QuorumAtRisk(
             f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
-            member=member, voters=len(voters), responsive=responsive,
-        )  # fmt: skip
+            member=member,
+            voters=len(voters),
+            responsive=responsive,
+        )
 
     async def check_election_quorum(self) -> None:
         """Raise Refused if this leader can commit, but too few voters are responsive to elect a successor.
@@ -355,9 +358,14 @@ class GroupMembership:
                 masters.set_masters(message.index, [one.address for one in message.masters])
 
         masters = MasterClient(
-            self._addresses(), cluster_id=config.cluster_id, cluster_token=config.cluster_token,
-            role="client", decode=message_decoder().decode, on_push=pushed, settings=config.settings,
-        )  # fmt: skip
+            self._addresses(),
+            cluster_id=config.cluster_id,
+            cluster_token=config.cluster_token,
+            role="client",
+            decode=message_decoder().decode,
+            on_push=pushed,
+            settings=config.settings,
+        )
         return masters
 
 

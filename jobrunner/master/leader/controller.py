@@ -85,7 +85,7 @@ def follow_up_commands(
             yield f"{TaskKind.SETUP} {command.job.job}", Assign(placer.placements)
     elif isinstance(command, EndAttempts):
         placer = None
-        set_up = set[JobId]()
+        set_up: set[JobId] = set()
         for job, stage in _completed_stages(state, command):
             if stage.spec.kind == TaskKind.SETUP and job.phase == JobPhase.QUEUED:
                 set_up.add(job.submit.job)
@@ -98,9 +98,8 @@ def follow_up_commands(
             if may_assign:
                 placer = placer or new_placer()
                 if opened := _stages_opened_by(job, stage):
-                    if stage.spec.kind in COMMIT_KINDS:
-                        slots = 0
-                    else:
+                    slots = 0
+                    if stage.spec.kind not in COMMIT_KINDS:
                         slots = _count_ending(command, job, stage)
                     placer.open_stages(job, opened, slots)
         if placer is not None and placer.place_all():  # Other jobs get the remaining capacity.
@@ -120,8 +119,10 @@ def _completed_stages(state: MasterState, command: EndAttempts) -> Iterator[tupl
             counts[key] = counts.get(key, 0) + 1
     for (id, name), count in counts.items():
         job = state.active.get(id)
-        stage = job.stage(name) if job is not None else None
-        if job is not None and stage is not None and not stage.complete and stage.done + count >= stage.spec.tasks:
+        if job is None:
+            continue
+        stage = job.stage(name)
+        if stage is not None and not stage.complete and stage.done + count >= stage.spec.tasks:
             yield job, stage
 
 
@@ -134,14 +135,12 @@ def _count_ending(command: EndAttempts, job: JobRecord, stage: Stage) -> int:
 def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
     """Return the stages that become runnable when `stage` completes."""
     if stage.spec.kind == TaskKind.SETUP:
-        opened = [first for first in job.stages.values() if not first.spec.edges]
-        if job.phase == JobPhase.QUEUED:
-            return [first for first in opened if first.open_count]
+        if job.phase != JobPhase.QUEUED:
+            return []
+        return [first for first in job.stages.values() if not first.spec.edges and first.open_count]
+    if job.phase != JobPhase.RUNNING:
         return []
-    if job.phase == JobPhase.RUNNING:
-        readers = job.readers(stage.spec.name)
-    else:
-        readers = []
+    readers = job.readers(stage.spec.name)
     return [one for one in readers if all(parent is stage or parent.complete for parent in job.parents(one))]
 
 
@@ -249,9 +248,10 @@ class Controller:
             worker.reported(items)
         tasks = [item for item in items if not isinstance(item, CommitTaskDone)]
         if tasks:
-            key = (tasks[-1].attempt.job, tasks[-1].attempt.stage)
+            last = tasks[-1].attempt
+            key = (last.job, last.stage)
             ms = run_us / 1000 / len(tasks)
-            self._ran_s[key[0]] = self._ran_s.get(key[0], 0.0) + run_us / 1e6
+            self._ran_s[last.job] = self._ran_s.get(last.job, 0.0) + run_us / 1e6
             if not any(isinstance(item, Failed) for item in tasks):
                 usual = self._run_ms.get(key, ms)
                 self._run_ms[key] = update_median(usual, ms)
@@ -265,8 +265,9 @@ class Controller:
                 continue
             task = item.attempt
             failed = self._failures.of(task.job, task.stage, task.partition)
-            for other in sorted(failed.sessions - {session}) if failed is not None else ():
-                self.health.failed(other, str(task.task), now)
+            if failed is not None:
+                for other in sorted(failed.sessions - {session}):
+                    self.health.failed(other, str(task.task), now)
 
     def touch_blobs(self, hashes: list[Hash], now: float) -> None:
         """Postpone the expiry of these blobs, because a client has queried them and will rely on them."""
@@ -420,8 +421,10 @@ class Controller:
             count_max = self._limits.placements_max
         else:
             count_max = sum(self._capacity.free_slots().values())
+        if not count_max:
+            return []
         movable: list[Token] = []
-        for id in self._crowded if count_max else ():
+        for id in self._crowded:
             if id in state.assigned.waiting:
                 movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next)]
         return movable[:count_max]
@@ -471,18 +474,15 @@ class Controller:
         self._track_sessions(state, now)  # Sessions may have ended since the last tick.
         if not self._capacity.slots_of:
             return []
-        proposals = [
-            Proposal(key, due)
-            for key, due in follow_up_commands(
-                state,
-                command,
-                lambda: min(self._capacity.slots_of, key=lambda id: len(state.assigned.by_session.get(id, ()))),
-                lambda: self._placer_after(state, command, now),
-                set_ups=sum(key.startswith(TaskKind.SETUP) for key in self._proposed),
-                may_assign="assign" not in self._proposed,
-            )
-            if key not in self._proposed
-        ]
+        due = follow_up_commands(
+            state,
+            command,
+            worker=lambda: min(self._capacity.slots_of, key=lambda id: len(state.assigned.by_session.get(id, ()))),
+            new_placer=lambda: self._placer_after(state, command, now),
+            set_ups=sum(key.startswith(TaskKind.SETUP) for key in self._proposed),
+            may_assign="assign" not in self._proposed,
+        )
+        proposals = [Proposal(key, follow_up) for key, follow_up in due if key not in self._proposed]
         self._proposed.update(proposal.key for proposal in proposals)
         return proposals
 
@@ -507,9 +507,8 @@ class Controller:
             yield Proposal("sinks", SetSinks(self._limits.sinks))
         excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGET_MAX)
         if excess > 0:
-            deletable = list(
-                islice((id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten(job)), excess)
-            )
+            forgotten = (id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten(job))
+            deletable = list(islice(forgotten, excess))
             if deletable:
                 yield Proposal("forget jobs", ForgetJobs(deletable))
         lost = list(state.sessions.lost)

@@ -56,7 +56,9 @@ class Leases:
         if now < self._earliest:
             return verdicts
         self._earliest = min(self._deadlines.values(), default=inf)
-        for id, deadline in self._deadlines.items() if self._earliest <= now else ():
+        if now < self._earliest:
+            return verdicts
+        for id, deadline in self._deadlines.items():
             if deadline <= now and id not in self._gone:
                 verdicts.append((id, f"no heartbeat for {self.ttl_s:g} s"))
         return verdicts
@@ -73,12 +75,12 @@ class Deadlines(Generic[K]):
 
     def __init__(self) -> None:
         self._at: dict[K, float] = {}
-        self._first = float("inf")  # A lower bound that lets most calls of `due` return immediately.
+        self._first = inf  # A lower bound that lets most calls of `due` return immediately.
 
     def follow(self, durations_ms: Mapping[K, int], now: float) -> None:
         """Track exactly these keys. New ones get their full duration."""
         self._at = {key: self._at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
-        self._first = min(self._at.values(), default=float("inf"))
+        self._first = min(self._at.values(), default=inf)
 
     def renew(self, key: K, duration_ms: int, now: float) -> None:
         if key in self._at:
@@ -91,7 +93,7 @@ class Deadlines(Generic[K]):
     def due(self, now: float) -> list[K]:
         if now < self._first:
             return []
-        self._first = min(self._at.values(), default=float("inf"))
+        self._first = min(self._at.values(), default=inf)
         return [key for key, at in self._at.items() if at <= now]
 
 

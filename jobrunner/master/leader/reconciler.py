@@ -67,7 +67,7 @@ class WorkerReconciler(msgspec.Struct):
         if heartbeat.epoch == epoch:
             received = heartbeat.sequence
         if received < self.sequence:
-            self.unacked_heartbeats = self.unacked_heartbeats + 1
+            self.unacked_heartbeats += 1
         else:
             self.unacked_heartbeats = 0
         self.received = received

@@ -242,7 +242,9 @@ class FittingWorkers:
     def take_at(self, id: SessionId, resources: ResourceRequest, slots_max: float) -> int:
         """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
         capacity = self._capacity
-        if id not in capacity.free or id in capacity.held or (resources.gpus and resources.gpus > self._free_gpus(id)):
+        if id not in capacity.free or id in capacity.held:
+            return 0
+        if resources.gpus and resources.gpus > self._free_gpus(id):
             return 0
         slots = slots_for(resources, self._state.assigned.shape_of(id))
         if not 0 < slots <= min(slots_max, capacity.slots_of[id] - capacity.free[id]):
@@ -252,11 +254,12 @@ class FittingWorkers:
 
     def _take_of(self, shape: WorkerShape, slots: int, gpus: int, refuses: Refuses) -> SessionId | None:
         heap = self._heap(shape, has_gpus=gpus > 0)
+        all_slots, _ = shape
         passed = []
         chosen = None
         while heap and chosen is None:
             over, id = heap[0]
-            now = self._capacity.attempts(id) - shape[0]
+            now = self._capacity.attempts(id) - all_slots
             if id in self._capacity.held or now >= 0 or (gpus and not self._free_gpus(id)):
                 heappop(heap)
             elif now != over:
@@ -274,8 +277,9 @@ class FittingWorkers:
     def _heap(self, shape: WorkerShape, *, has_gpus: bool) -> list[tuple[int, SessionId]]:
         heap = self._heaps.get((shape, has_gpus))
         if heap is None:
+            all_slots, _ = shape
             free = self._capacity.free.items()
-            heap = [(used - shape[0], id) for id, used in free if self._state.assigned.shape_of(id) == shape]
+            heap = [(used - all_slots, id) for id, used in free if self._state.assigned.shape_of(id) == shape]
             heapify(heap)
             self._heaps[shape, has_gpus] = heap
         return heap
@@ -315,24 +319,24 @@ class FittingWorkers:
                 id for id in among if resources.gpus <= self._free_gpus(id) or not self._may_use_gpus(task.job, id)
             ]
         candidates = (id for id in among if id not in held and assigned.shape_of(id) in fitting)
-        chosen = min(
-            candidates,
-            key=lambda id: (
-                max(0, resources.gpus - self._free_gpus(id)),
-                self._capacity.attempts(id) - self._capacity.slots_of[id],
-                id,
-            ),
-            default=None,
-        )
+
+        def readiness(id: SessionId) -> tuple[int, int, SessionId]:
+            missing_gpus = max(0, resources.gpus - self._free_gpus(id))
+            return missing_gpus, self._capacity.attempts(id) - self._capacity.slots_of[id], id
+
+        chosen = min(candidates, key=readiness, default=None)
         if chosen is not None:
             self._capacity.held[chosen] = task
 
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
-        attempts = self._state.assigned.by_session[id].values() if id in self._state.assigned.gpus else ()
         # An overdue job must reserve the worker now: no slot may be free again before the GPU goes to the same rival.
-        is_given = id in self._gpus and (job in self.served or not self._is_overdue(job))
-        return is_given or any(one.size.gpus and one.attempt.job == job for one in attempts)
+        if id in self._gpus and (job in self.served or not self._is_overdue(job)):
+            return True
+        assigned = self._state.assigned
+        if id not in assigned.gpus:
+            return False
+        return any(one.size.gpus and one.attempt.job == job for one in assigned.by_session[id].values())
 
     def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
@@ -344,9 +348,9 @@ class FittingWorkers:
                 slots = slots_for(resources, self._state.assigned.shape_of(id))
             if resources is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._capacity.held[id]
-            elif slots <= self._capacity.slots_of[id] - self._capacity.attempts(
-                id
-            ) and resources.gpus <= self._free_gpus(id):
+                continue
+            free_slots = self._capacity.slots_of[id] - self._capacity.attempts(id)
+            if slots <= free_slots and resources.gpus <= self._free_gpus(id):
                 del self._capacity.held[id]
                 self._give(id, slots, resources.gpus)
                 limits.given.add(self._state.jobs[task.job].submit, slots)
@@ -357,10 +361,10 @@ class FittingWorkers:
     def _assignable_request(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
         """Return a task's resource request, or None if the task cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
-        stage = None
-        if job:
-            stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None)
-        if job is None or stage is None or stage.state_of(task.partition) != TaskState.OPEN:
+        if job is None:
+            return None
+        stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None)
+        if stage is None or stage.state_of(task.partition) != TaskState.OPEN:
             return None
         if task.partition in job.held_back(stage) or id in barred_workers(job, stage, task.partition):
             return None

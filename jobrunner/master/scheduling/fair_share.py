@@ -126,7 +126,8 @@ def sharing_rules(settings: Settings) -> SharingRules:
     """Return the rules for the configured queues. Queues without a share split the remainder equally."""
     queues = {DEFAULT_QUEUE: QueueSection()} | settings.queues
     rest = 1 - sum(queue.share for queue in queues.values())
-    part = max(_SHARE_MIN, rest / max(1, sum(not queue.share for queue in queues.values())))
+    without_share = [queue for queue in queues.values() if not queue.share]
+    part = max(_SHARE_MIN, rest / max(1, len(without_share)))
     rules = {name: QueueRule(queue.share or part, queue.share_max) for name, queue in queues.items()}
     return SharingRules(rules, settings.sharing.aging_ms / 1000, settings.sharing.preempt_ms / 1000)
 
@@ -199,6 +200,12 @@ class Claimant(msgspec.Struct, eq=False):
     def turn(self) -> Turn:
         return (self.slots + 1) / self.weight, self.used, self.number
 
+    @property
+    def first(self) -> "Claimant":
+        """The claimant that gets the next of this one's slots."""
+        _, claimant = self.heap[0]
+        return claimant
+
 
 def _assigned_slots(job: JobRecord) -> int:
     """Return the slots needed by all of a job's attempts, including queued ones."""
@@ -212,7 +219,9 @@ def slots_left(*, used: float, limit: float) -> float:
 
     A sole task may exceed the limit; otherwise a task wider than the limit could never run.
     """
-    return limit - used if used else inf
+    if not used:
+        return inf
+    return limit - used
 
 
 class SlotLimits:
@@ -230,8 +239,10 @@ class SlotLimits:
         of_queue = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
         if slots > slots_left(used=of_queue, limit=self._rules.slots_max(submit.queue, self._slots)):
             return False
-        given = self.given.jobs.get(submit.job, 0)
-        return not submit.slots_max or slots <= slots_left(used=_assigned_slots(job) + given, limit=submit.slots_max)
+        if not submit.slots_max:
+            return True
+        of_job = _assigned_slots(job) + self.given.jobs.get(submit.job, 0)
+        return slots <= slots_left(used=of_job, limit=submit.slots_max)
 
 
 class FairOrder:
@@ -311,9 +322,11 @@ class FairOrder:
     def _job(self, open: OpenJob) -> Claimant:
         submit = open.job.submit
         slots = self._counts.jobs.get(submit.job, 0)
-        most = slots + 1 if self._once else inf
+        most = inf
         weight = PRIORITY_WEIGHTS[submit.priority]
-        if submit.slots_max and not self._once:  # Queued attempts may get a slot at any time.
+        if self._once:
+            most = slots + 1
+        elif submit.slots_max:  # Queued attempts may get a slot at any time.
             slots = _assigned_slots(open.job)
             most = submit.slots_max
         used = int(self._memory.used.get(submit.job, 0.0) / self._factor)
@@ -345,7 +358,7 @@ class FairOrder:
                     oldest = position
                     since = at
         if oldest >= 0 and self._memory.aged_at.get(parent, -inf) <= self._now - self._memory.rules.aging_s:
-            claimant = heap[oldest][1]
+            _, claimant = heap[oldest]
             heap[oldest] = ((0.0, 0.0, claimant.number), claimant)
         heapify(heap)
 
@@ -353,30 +366,32 @@ class FairOrder:
         """Return the job that gets the next slot."""
         if not self._heap:
             return None
-        return self._heap[0][1].heap[0][1].heap[0][1]
+        _, queue = self._heap[0]
+        return queue.first.first
 
     @property
     def is_decided(self) -> bool:
         """Return whether only one job is left."""
-        return len(self._heap) == len(self._heap[0][1].heap) == len(self._heap[0][1].heap[0][1].heap) == 1
+        _, queue = self._heap[0]
+        return len(self._heap) == len(queue.heap) == len(queue.first.heap) == 1
 
     @property
     def is_capped(self) -> bool:
         """Return whether the first job or its queue has a slot limit."""
-        queue = self._heap[0][1]
-        return queue.slots_max < inf or queue.heap[0][1].heap[0][1].slots_max < inf
+        _, queue = self._heap[0]
+        return queue.slots_max < inf or queue.first.first.slots_max < inf
 
     @property
     def queue_slots_left(self) -> float:
         """The slots that the first job's queue allows for one more task."""
-        queue = self._heap[0][1]
+        _, queue = self._heap[0]
         return slots_left(used=queue.slots + queue.reserved, limit=queue.slots_max)
 
     def give(self, slots: float = 1) -> None:
         """Allocate slots to the first job."""
-        queue = self._heap[0][1]
-        user = queue.heap[0][1]
-        job = user.heap[0][1]
+        _, queue = self._heap[0]
+        _, user = queue.heap[0]
+        _, job = user.heap[0]
         parents = ((user.heap, user.key), (queue.heap, queue.key), (self._heap, _ROOT))
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
@@ -396,8 +411,8 @@ class FairOrder:
 
         The other jobs in its queue must stay `reserved` slots below the queue's limit.
         """
-        queue = self._heap[0][1]
-        user = queue.heap[0][1]
+        _, queue = self._heap[0]
+        _, user = queue.heap[0]
         _, job = heappop(user.heap)
         if not user.heap:
             heappop(queue.heap)

@@ -53,10 +53,12 @@ class InputLocator:
             return SessionId(0)
         if inputs[0].kind == EdgeKind.ONE_TO_ONE:
             outputs = [(one.bytes[partition], one.owner[partition]) for one in sources if partition < len(one.owner)]
-            return SessionId(max(outputs)[1] if outputs else 0)
+            _, owner = max(outputs, default=(0, 0))
+            return SessionId(owner)
         key = job.submit.job, tuple(source.spec.name for source in sources)
         version, holder = self._holders.get(key, (-1, SessionId(0)))
-        if version != (current := sum(source.version for source in sources)):
+        current = sum(source.version for source in sources)
+        if version != current:
             holder = _main_holder(sources)
             self._holders[key] = current, holder
         return holder
@@ -76,7 +78,9 @@ def _main_holder(sources: list[Stage]) -> SessionId:
             for owner, size in zip(source.owner, source.bytes, strict=True):
                 held[owner] = held.get(owner, 0) + size
     most = max(held, key=lambda owner: (held[owner], owner), default=0)
-    return SessionId(most if most and 2 * held[most] > sum(held.values()) else 0)
+    if most and 2 * held[most] > sum(held.values()):
+        return SessionId(most)
+    return SessionId(0)
 
 
 # Once the scheduler has picked a job whose input splits have locations, a map and a worker are chosen as follows:
@@ -167,9 +171,15 @@ class DataLocalMaps:
     """Map placement for one job during one tick."""
 
     def __init__(
-        self, state: MasterState, job: JobRecord, stage: Stage, hosts: HostDirectory, capacity: WorkerCapacity,
-        fitting: FittingWorkers, failures: Failures,
-    ) -> None:  # fmt: skip
+        self,
+        state: MasterState,
+        job: JobRecord,
+        stage: Stage,
+        hosts: HostDirectory,
+        capacity: WorkerCapacity,
+        fitting: FittingWorkers,
+        failures: Failures,
+    ) -> None:
         self._state = state
         self._job = job
         self._hosts = hosts
@@ -205,7 +215,8 @@ class DataLocalMaps:
             taken = self._take_task(self._retries.pop(), candidates, slots_max)
         taken = taken or self._take_local(slots_max) or self._take_next(candidates, slots_max)
         if taken is not None:
-            self._placed.add(taken[0])
+            partition, _, _ = taken
+            self._placed.add(partition)
         return taken
 
     def _is_open(self, partition: int) -> bool:
@@ -249,13 +260,11 @@ class DataLocalMaps:
             elif partition not in self._placed:
                 taken = self._take_task(partition, candidates, slots_max)
                 is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
-                if (
-                    taken
-                    and candidates is not None
-                    and is_ordinary
-                    and (local := self._local_map(taken[1])) is not None
-                ):
-                    return local, taken[1], 1  # The map will be queued at that worker.
+                if taken and candidates is not None and is_ordinary:
+                    _, worker, _ = taken
+                    local = self._local_map(worker)
+                    if local is not None:
+                        return local, worker, 1  # The map will be queued at that worker.
                 if taken or (candidates is not None and not candidates):
                     return taken
                 if is_ordinary:
@@ -289,8 +298,7 @@ class DataLocalMaps:
         if found := fitting.take(resources, slots_max, avoided.__contains__):
             return partition, *found
         if not self._has_held:
-            fitting.hold(
-                HeldWorker(self._job.submit.job, self._stage.spec.name, partition), resources, slots_max, barred
-            )
+            task = HeldWorker(self._job.submit.job, self._stage.spec.name, partition)
+            fitting.hold(task, resources, slots_max, barred)
             self._has_held = True
         return None

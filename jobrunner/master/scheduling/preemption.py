@@ -163,7 +163,10 @@ class VictimSearch:
 
     def _competitors(self, job: JobRecord) -> Iterator[tuple[_Path, _Path]]:
         """Yield each queue, user and job that owes this job a slot, with the job's own path at the same level."""
-        for mine in _paths_of(job)[1 if self._is_queue_full(job) else 0 :]:
+        paths: tuple[_Path, ...] = _paths_of(job)
+        if self._is_queue_full(job):  # It cannot use the slots of other queues.
+            paths = paths[1:]
+        for mine in paths:
             for rival in self._most_over_share_first(mine[:-1]):
                 if self._use(rival) <= self._use(mine, 1):
                     break
@@ -177,9 +180,8 @@ class VictimSearch:
         shapes = self._state.assigned.shapes
         if self._open[id] <= 0:  # The task is queued, possibly not at the worker that will have the free slot.
             if needs_extra_resources(job, shapes) or job.exclusions.has_any:
-                tokens = None
-            else:
-                tokens = self._free_one_slot(job, set())
+                return None
+            tokens = self._free_one_slot(job, set())
             if tokens is None:
                 return None
             return [self._ahead[id].pop(), *tokens]
@@ -216,9 +218,8 @@ class VictimSearch:
             return None
         tokens = self._take(victims)
         session = victims[0].session
-        self._capacity.held = {id: held for id, held in self._capacity.held.items() if held.job != task.job} | {
-            session: task
-        }
+        self._capacity.held = {id: held for id, held in self._capacity.held.items() if held.job != task.job}
+        self._capacity.held[session] = task
         self._promised.add(session)
         self._count(job, slots_for(resources, self._state.assigned.shape_of(session)))
         return tokens

@@ -69,12 +69,12 @@ def is_tiny(job: SubmitJob, free_slots: int, *, others_are_free: bool) -> bool:
     if not is_chain(job.stages):  # A chained attempt waits for exactly one other.
         return False
     tasks = [spec.tasks for spec in job.stages]
-    if others_are_free:
-        few = _FEW_REDUCES
-    else:
-        few = _FEW_REDUCES + 1
+    few = _FEW_REDUCES
+    if not others_are_free:
+        few += 1
     reduces_max = min(max(few, free_slots), CHAINED_MAX)
-    return tasks[0] == 1 and set(tasks[:-1]) <= {1} and tasks[-1] <= reduces_max and job.resources == ResourceRequest()
+    has_single_maps = tasks[0] == 1 and set(tasks[:-1]) <= {1}
+    return has_single_maps and tasks[-1] <= reduces_max and job.resources == ResourceRequest()
 
 
 def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
@@ -128,7 +128,8 @@ class FailureTracker:
 
     def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
         """Return the workers on which each task has failed."""
-        return {key[1]: failed.sessions for key, failed in self._jobs.get(job, {}).items() if key[0] == stage}
+        tasks = self._jobs.get(job, {})
+        return {partition: failed.sessions for (name, partition), failed in tasks.items() if name == stage}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the records of all other jobs."""
@@ -169,7 +170,9 @@ class OpenTasks:
         return self._tasks[self._position - 1]
 
     def leave_stage(self) -> None:
-        self.stage, self._tasks, self.blocked = next(self._stages, None), [], range(0)
+        self.stage = next(self._stages, None)
+        self._tasks = []
+        self.blocked = range(0)
         self._position = self._requested = 0
 
     def put_back(self) -> None:
@@ -250,7 +253,7 @@ class Placer:
         """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
         if self._capacity.held and self._serve_held():
             return  # Continue in the next tick, when these slots count toward shares and limits.
-        jobs = [*{**self._watch.open, **self._opened}.values()]
+        jobs = list((self._watch.open | self._opened).values())
         full = not (self._capacity.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
         if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
@@ -293,9 +296,8 @@ class Placer:
 
     def _serve_held(self) -> bool:
         """Place the tasks that now fit on their reserved workers. Return whether there were any."""
-        served = self._fitting.serve_held(
-            SlotLimits(self._state.assigned.slots, self._memory.rules, self._capacity.slots)
-        )
+        limits = SlotLimits(self._state.assigned.slots, self._memory.rules, self._capacity.slots)
+        served = self._fitting.serve_held(limits)
         self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
         return bool(served)
 
@@ -343,8 +345,9 @@ class Placer:
             if taken is None and failed is not None:  # The other workers may all be too small.
                 taken = self._fitting.take(resources, most, barred.__contains__)
             if taken is not None:
-                self.placements.append(Placement(id, name, partition, taken[0]))
-                return taken[1]
+                session, slots = taken
+                self.placements.append(Placement(id, name, partition, session))
+                return slots
             if not holds:
                 self._fitting.hold(HeldWorker(id, name, partition), resources, most, barred)
                 holds = True
@@ -447,7 +450,9 @@ class Placer:
 
             hosts = self._locator.hosts(self._state)
             failures = self._failures.of_stage(id, name)
-            maps = DataLocalMaps(self._state, job, stage, hosts, self._capacity, self._fitting, failures)
+            maps = DataLocalMaps(
+                self._state, job, stage, hosts=hosts, capacity=self._capacity, fitting=self._fitting, failures=failures
+            )
             self._data_local[id, name] = maps
         taken = maps.take(candidates, most)
         if maps.is_exhausted:
@@ -556,7 +561,7 @@ class Placer:
             others = [(id not in near, load, id) for load, id in self._commit_places if not refuses(id)]
             if not others:
                 return False
-            chosen = min(others)[-1]
+            _, _, chosen = min(others)
         else:
             heapreplace(self._commit_places, (load + 1, chosen))
         self.placements.append(Placement(job.submit.job, stage.spec.name, 0, chosen))
@@ -565,8 +570,7 @@ class Placer:
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
         """Return the workers on the hosts of the job's first split, which may have access when others do not."""
         blob = next((stage.spec.locations for stage in job.split_stages if stage.spec.locations), None)
-        if blob:
-            hosts = self._state.blobs.locations(blob).of(0)
-        else:
-            hosts = []
+        if not blob:
+            return set()
+        hosts = self._state.blobs.locations(blob).of(0)
         return {id for host in hosts for id in self._locator.hosts(self._state).workers_on(host)}

@@ -93,7 +93,9 @@ class StragglerFinder:
 
     def excuse(self, state: MasterState, jobs: Collection[JobId]) -> None:
         """Drop the stragglers of these jobs until their workers' next heartbeats."""
-        for token in list(self._slow) if jobs else ():
+        if not jobs:
+            return
+        for token in list(self._slow):
             running = state.assigned.by_token.get(token)
             if running is not None and running.attempt.job in jobs:
                 del self._slow[token]
@@ -127,8 +129,9 @@ class StragglerFinder:
                 continue
             budget = budgets.setdefault(task.job, _budget_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
-            excluded = {running.session, *(failed.sessions if failed is not None else ())}
-            excluded |= barred_workers(job, stage, task.partition)
+            excluded = {running.session} | barred_workers(job, stage, task.partition)
+            if failed is not None:
+                excluded |= failed.sessions
             chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
             if chosen is None or budget <= 0:
                 continue
@@ -154,13 +157,15 @@ class StragglerFinder:
         for token in [token for token in raced if token not in state.assigned.by_token]:
             attempt = raced.pop(token).attempt
             job = state.jobs.get(attempt.job)
-            stage = None
-            if job is not None:
-                stage = job.stage(attempt.stage)
-            if stage is not None and stage.state_of(attempt.partition) == TaskState.DONE:
-                winner = state.locks.winner(attempt.job, attempt.stage, attempt.partition)
-                if (winner.token if winner is not None else stage.done_token[attempt.partition]) != token:
-                    yield attempt
+            if job is None:
+                continue
+            stage = job.stage(attempt.stage)
+            if stage is None or stage.state_of(attempt.partition) != TaskState.DONE:
+                continue
+            winner = state.locks.winner(attempt.job, attempt.stage, attempt.partition)
+            winning_token = winner.token if winner is not None else stage.done_token[attempt.partition]
+            if winning_token != token:
+                yield attempt
         if not raced:
             self._raced.pop(session, None)
 

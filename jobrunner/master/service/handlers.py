@@ -35,8 +35,8 @@ from jobrunner.master.state.commands import (
     Submit,
 )
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.views import jobs, tasks
 from jobrunner.master.views import jobs as views
+from jobrunner.master.views import tasks
 from jobrunner.master.views.jobs import ChangeLog
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
@@ -226,9 +226,8 @@ class Requests:
         self._master.wake()
         # A deposed leader must not acknowledge, so that the worker looks for the new leader.
         await self._master.barrier()
-        return WorkerHeartbeatAck(
-            controller.epoch, heartbeat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
-        )
+        heartbeat_ms = heartbeat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
+        return WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
 
     async def _leave(self, message: LeaveCluster) -> Ack:
         self._master.leading()
@@ -344,14 +343,17 @@ class Requests:
         limits = self._master.settings.limits
         for data in blobs.values():
             self._check_blob(len(data), data)
-        if (size := sum(large.bytes for large in message.large_blobs)) > limits.job_data_bytes_max:
+        size = sum(large.bytes for large in message.large_blobs)
+        if size > limits.job_data_bytes_max:
             raise Refused(f"the job has {size} bytes of data: limits.job_data_bytes_max is {limits.job_data_bytes_max}")
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
         if message.job not in self._master.state.jobs:
             self._check_new(message)
-        for spec in (spec for spec in message.stages if spec.locations):
+        for spec in message.stages:
+            if not spec.locations:
+                continue
             from jobrunner.protocol.locations import check_locations  # Unused on single-host clusters.
 
             for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.get(spec.locations))):
@@ -437,7 +439,11 @@ class Requests:
         job = self._master.state.jobs.get(waiter.job)
         if job is None:
             return True
-        return job.version > waiter.version or (job.cleaned_up if waiter.cleaned_up else job.ended)
+        if job.version > waiter.version:
+            return True
+        if waiter.cleaned_up:
+            return job.cleaned_up
+        return job.ended
 
     def applied(self) -> None:
         """Wake requests that are waiting for a log entry."""
@@ -553,11 +559,14 @@ def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | 
     """Return the response to the attempt's first request, if it is small."""
     job = start.attempt.job
     try:
-        if len(inputs := start.inputs) == 1:  # An instruction carries at most one response for each attempt.
-            outputs = jobs.map_outputs(state, job, inputs[0].stage, inputs[0].version, bytes_max=_RESPONSE_BYTES)
-            return None if outputs.more else outputs
+        if len(start.inputs) == 1:  # An instruction carries at most one response for each attempt.
+            (edge,) = start.inputs
+            outputs = views.map_outputs(state, job, edge.stage, edge.version, bytes_max=_RESPONSE_BYTES)
+            if outputs.more:
+                return None
+            return outputs
         if start.kind is TaskKind.PUBLISH:
-            winners = jobs.winners(state, job, bytes_max=_RESPONSE_BYTES)
+            winners = views.winners(state, job, bytes_max=_RESPONSE_BYTES)
             if winners.more or len(big_integers.encode(winners)) > 2 * _RESPONSE_BYTES:
                 return None
             return winners

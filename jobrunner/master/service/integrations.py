@@ -27,9 +27,13 @@ async def send_notifications(master: Master, requests: Requests, controller: Con
         await master.propose(RecordNotification(notification.job, notification.sink, notification.event, problem))
 
     sender = NotificationSender(
-        master.settings.notify, outbox=lambda: master.state.outbox, leads=leads, execute=requests.handle, record=record,
+        master.settings.notify,
+        outbox=lambda: master.state.outbox,
+        leads=leads,
+        execute=requests.handle,
+        record=record,
         now=master.now,
-    )  # fmt: skip
+    )
     await sender.run()
 
 
@@ -59,9 +63,8 @@ class LockHolders:
         for lock_service in services:
             holder = self._lock_holders.get(lock_service)
             if holder is None:
-                holder = self._lock_holders[lock_service] = LockHolder(
-                    lock_service, partial(self._forward_report, lock_service)
-                )
+                forward = partial(self._forward_report, lock_service)
+                holder = self._lock_holders[lock_service] = LockHolder(lock_service, forward)
             holder.want(table.sessions.get(lock_service, ""), table.of(lock_service))
 
     def stop(self) -> None:

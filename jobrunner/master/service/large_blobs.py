@@ -48,7 +48,9 @@ _RETRY_MAX_S = 60.0  # The delay after a failed copy starts at 1 s, and doubles 
 _POLL_S = 2.0  # A request for a copy waits this long before it is answered with 202.
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
-_RESERVE_BYTES = (64 << 20, 1 << 30)  # A blob must leave its own size free for the log, within these bounds.
+# A blob must leave its own size free for the log, within these bounds.
+_RESERVE_BYTES_MIN = 64 << 20
+_RESERVE_BYTES_MAX = 1 << 30
 _NOT_FOUND = 404
 _TOO_LARGE = 413
 _NO_SPACE = 507
@@ -87,8 +89,9 @@ class LargeBlobs:
         self._may_copy = asyncio.Semaphore(_COPIES_MAX)
         self._transfers = 0
         self._receiving: list[tuple[JobId, int]] = []  # With the size, for which space is reserved.
-        for job in os.listdir(self._root) if os.path.isdir(self._root) else ():
-            self._adopt(JobId(job))
+        if os.path.isdir(self._root):
+            for job in os.listdir(self._root):
+                self._adopt(JobId(job))
 
     def add_routes(self, server: RpcServer) -> None:
         server.add_get("/blobs/{job}/{hash}", self._handler(self._get))
@@ -220,8 +223,10 @@ class LargeBlobs:
         if len(statuses) >= quorum:
             return web.Response(status=200 if statuses.count(200) >= quorum else 202)
         text = f"no quorum of the masters can store the job's data: {'; '.join(map(str, errors))}"
-        refusals = sum(error.fields.get("status") in (_TOO_LARGE, _NO_SPACE) for error in errors)
-        raise Refused(text, status=_NO_SPACE) if refusals and len(voters) - refusals < quorum else Unavailable(text)
+        refusals = [error for error in errors if error.fields.get("status") in (_TOO_LARGE, _NO_SPACE)]
+        if refusals and len(voters) - len(refusals) < quorum:
+            raise Refused(text, status=_NO_SPACE)
+        raise Unavailable(text)
 
     @contextlib.contextmanager
     def _transfer(self) -> Iterator[None]:
@@ -308,7 +313,8 @@ class LargeBlobs:
 
     async def _store(self, blob: BlobId, size: int, write: Callable[[str], Awaitable[None]]) -> None:
         """Store a blob durably with `write(path)`. Raises Refused if it does not fit, and propagates other errors."""
-        if size > (bytes_max := self._config.settings.limits.job_data_bytes_max):
+        bytes_max = self._config.settings.limits.job_data_bytes_max
+        if size > bytes_max:
             raise Refused(f"a blob of {size} bytes: limits.job_data_bytes_max is {bytes_max}", status=_TOO_LARGE)
         directory = os.path.join(self._root, blob.job)
         self._used_at[blob.job] = time.monotonic()
@@ -327,7 +333,7 @@ class LargeBlobs:
 
     def _make_room(self, directory: str, size: int, pending_bytes: int) -> None:
         """Create a job's directory. Raises Refused if the pending blobs could make the log run out of space."""
-        needed = pending_bytes + min(max(size, _RESERVE_BYTES[0]), _RESERVE_BYTES[1])
+        needed = pending_bytes + min(max(size, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
         if size and (free := shutil.disk_usage(self._config.directory).free) < needed:
             found = f"{self._config.directory} has {free >> 20} MiB free"
             raise Refused(f"{found}, but the job's data and the log need {needed >> 20} MiB", status=_NO_SPACE)

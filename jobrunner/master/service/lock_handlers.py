@@ -5,7 +5,7 @@ without knowing it. `applied` wakes requests that are waiting for a lock or a ke
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Protocol
 
 import msgspec
@@ -85,7 +85,9 @@ class LockRequests:
         self._master = master
         self._grants: dict[Ticket, set[asyncio.Future[None]]] = {}  # Requests waiting for a lock.
         self._watchers: set[asyncio.Future[None]] = set()  # Requests waiting for key changes.
-        self._seen = (0, 0)  # Key revision and session table version at the last wake-up.
+        # As of the last wake-up.
+        self._revision_seen = 0
+        self._clients_seen = 0
         self.handlers: dict[type, Handler] = {
             OpenClient: self._open,
             KeepAlive: self._keep_alive,
@@ -235,14 +237,11 @@ class LockRequests:
         service = self._service
         for ticket in service.names.granted:
             _wake(self._grants.get(ticket, ()))
-        seen = (service.keys.revision, service.clients.version)
-        if seen == self._seen:
-            return
-        before = self._seen
-        self._seen = seen
-        if seen[0] != before[0]:
+        if service.keys.revision != self._revision_seen:
+            self._revision_seen = service.keys.revision
             _wake(self._watchers)
-        if seen[1] != before[1]:
+        if service.clients.version != self._clients_seen:
+            self._clients_seen = service.clients.version
             for (client, _), futures in self._grants.items():
                 if client not in service.clients.live:
                     _wake(futures)
@@ -291,7 +290,7 @@ def _to_response(outcome: AnyOutcome) -> OperationResponse:
     return OperationResponse(outcome)
 
 
-def _wake(futures: "set[asyncio.Future[None]] | tuple[()]") -> None:
+def _wake(futures: Iterable[asyncio.Future[None]]) -> None:
     for future in futures:
         if not future.done():
             future.set_result(None)

@@ -84,5 +84,7 @@ def _warnings(item: _Counted) -> _Counted:
         return item
     counters = {}
     for name, count in item.counters.items():
-        counters[sanitize(name) if name.startswith(WARNING_PREFIX) else name] = count
+        if name.startswith(WARNING_PREFIX):
+            name = sanitize(name)
+        counters[name] = count
     return replace(item, counters=counters)

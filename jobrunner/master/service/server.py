@@ -9,7 +9,7 @@ import math
 import os
 import random
 import signal
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from socket import socket
 from typing import Any
 
@@ -39,7 +39,7 @@ from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
 from jobrunner.master.service.handlers import Requests, piggyback_data, relay_check
-from jobrunner.master.service.integrations import send_notifications
+from jobrunner.master.service.integrations import LockHolders, send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.sanitizing import sanitized
@@ -98,9 +98,9 @@ def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> 
     elif isinstance(command, EndAttempts):
         for item in command.items:
             job = state.jobs.get(item.attempt.job)  # None if the job was evicted before the report arrived.
-            stage = None
-            if job is not None:
-                stage = job.stage(item.attempt.stage)
+            if job is None:
+                continue
+            stage = job.stage(item.attempt.stage)
             if stage is None:
                 continue
             if stage.spec.final:
@@ -184,40 +184,36 @@ class MasterServer:
         self._awake = False
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
-        self._lock_holders: Any = None  # LockHolders, created on the leader once a job needs an external lock.
+        self._lock_holders: LockHolders | None = None  # Created on the leader once a job needs an external lock.
         self._beacon_at = 0.0
         self._failure_logged_at = -math.inf  # When a failed tick was last logged.
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
         self._clones = CloneWatch()
         self._links = self._make_links()
-        self._server = RpcServer(
-            cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings, handler=self,
-            role="master", identity=config.member, name=f"master-{config.master_id}",
-            host_names=[split_address(config.address)[0]], fast_path=self._begin,
-        )  # fmt: skip
-        self._server.add_get("/blobs/{hash}", self._get_blob)
-        self._server.add_get("/member", self._get_member)
-        self._server.add_get("/backup", self._get_backup)
+        self._server = self._make_server()
         self._http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
         self._large_blobs = LargeBlobs(config, self._http, state=self._current_state, voters=self._voters)
         self._large_blobs.add_routes(self._server)
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
         self._corruption = CorruptionMonitor(
-            config.member, check_s=self.settings.raft.check_ms / 1000, propose=self.propose,
-            members=self._voters, fetch=self._fetch,
-        )  # fmt: skip
+            config.member,
+            check_s=self.settings.raft.check_ms / 1000,
+            propose=self.propose,
+            members=self._voters,
+            fetch=self._fetch,
+        )
         self._server.add_get("/state-hash/{index}", self._corruption.handle)
-        self._driver = Driver(
-            protocol=_engine_of(store.identity.rules), store=store, machine=_Machine(self), transport=self._links,
-            settings=consensus_settings(config.settings), clock=self._clock, rng=random.Random(), on_fatal=self._fatal,
-            on_members=self._roster.on_members, on_completed=self._server.outbox.flush,
-        )  # fmt: skip
+        self._driver = self._make_driver(store)
         self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).handle)
         self.membership = GroupMembership(
-            config, self._driver, leading=self.leading, on_fatal=self._fatal, addresses=self._roster.other_addresses,
+            config,
+            self._driver,
+            leading=self.leading,
+            on_fatal=self._fatal,
+            addresses=self._roster.other_addresses,
             info_of=lambda member: self._roster.info_of(member, self._own_info()),
-        )  # fmt: skip
+        )
         parts = MasterParts(
             master=self,
             config=config,
@@ -229,14 +225,50 @@ class MasterServer:
         )
         self._web_handler = self._server.frontend = LazyHandler(load_web, parts)
 
+    def _make_server(self) -> RpcServer:
+        config = self._config
+        server = RpcServer(
+            cluster_id=config.cluster_id,
+            cluster_token=config.cluster_token,
+            settings=config.settings,
+            handler=self,
+            role="master",
+            identity=config.member,
+            name=f"master-{config.master_id}",
+            host_names=[split_address(config.address)[0]],
+            fast_path=self._begin,
+        )
+        server.add_get("/blobs/{hash}", self._get_blob)
+        server.add_get("/member", self._get_member)
+        server.add_get("/backup", self._get_backup)
+        return server
+
+    def _make_driver(self, store: Store) -> Driver:
+        return Driver(
+            protocol=_engine_of(store.identity.rules),
+            store=store,
+            machine=_Machine(self),
+            transport=self._links,
+            settings=consensus_settings(self.settings),
+            clock=self._clock,
+            rng=random.Random(),
+            on_fatal=self._fatal,
+            on_members=self._roster.on_members,
+            on_completed=self._server.outbox.flush,
+        )
+
     def _make_links(self) -> PeerLinks:
         return PeerLinks(
-            member=self._config.member, name=f"master-{self._config.master_id}", address=self._config.address,
-            cluster_id=self._config.cluster_id, cluster_token=self._config.cluster_token, settings=self.settings,
+            member=self._config.member,
+            name=f"master-{self._config.master_id}",
+            address=self._config.address,
+            cluster_id=self._config.cluster_id,
+            cluster_token=self._config.cluster_token,
+            settings=self.settings,
             on_unreachable=lambda member: self._driver.report_unreachable(member),  # noqa: PLW0108 - made after the links
             on_lost=lambda member: self._driver.peer_disconnected(member),  # noqa: PLW0108
             on_up=lambda member: self._driver.peer_connected(member),  # noqa: PLW0108
-        )  # fmt: skip
+        )
 
     async def start(self, sock: socket | None, host: str, port: int) -> str:
         try:
@@ -342,17 +374,19 @@ class MasterServer:
         self._corruption.restored()
 
     def leading_from(self, epoch: int) -> None:
-        limits = self.settings.limits
-        self._controller = Controller(
-            Epoch(epoch),
-            self.now(),
-            LeaderLimits(self.settings.session.ttl_ms / 1000, self.settings.worker.queue_max, limits.jobs_kept_max,
-                         instructions_max=limits.frame_bytes_max // _INSTRUCTION_BYTES,
-                         locks=limits_of(self.settings.locks), sharing=sharing_rules(self.settings),
-                         settings=self.settings,
-                         master=f"master {self._config.master_id} ({self._roster.own_address})",
-                         sinks={name: sink.events for name, sink in self.settings.notify.items()}),
-        )  # fmt: skip
+        settings = self.settings
+        limits = LeaderLimits(
+            ttl_s=settings.session.ttl_ms / 1000,
+            queue_max=settings.worker.queue_max,
+            jobs_kept_max=settings.limits.jobs_kept_max,
+            instructions_max=settings.limits.frame_bytes_max // _INSTRUCTION_BYTES,
+            locks=limits_of(settings.locks),
+            sharing=sharing_rules(settings),
+            settings=settings,
+            master=f"master {self._config.master_id} ({self._roster.own_address})",
+            sinks={name: sink.events for name, sink in settings.notify.items()},
+        )
+        self._controller = Controller(Epoch(epoch), self.now(), limits)
         logger.info("became the leader in epoch %d", epoch)
         if self.state.level < LEVEL:
             self._start_task(self._agree_on_level(self._controller))
@@ -436,8 +470,6 @@ class MasterServer:
         try:
             self._corruption.tick(self.state, self.now())
             if self._lock_holders is not None or self.state.external_locks.locks:
-                from jobrunner.master.service.integrations import LockHolders  # Lazy: rarely needed.
-
                 self._lock_holders = self._lock_holders or LockHolders(self)
                 self._lock_holders.update(self.state.external_locks)
             for event in self.membership.tick(self.now()):
@@ -476,9 +508,8 @@ class MasterServer:
         try:
             connection.push(piggyback_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8))
         except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
-            start = max(
-                (item for item in instruct.items if isinstance(item, Start)), key=lambda item: item.schema_bytes
-            )
+            starts = [item for item in instruct.items if isinstance(item, Start)]
+            start = max(starts, key=lambda item: item.schema_bytes)
             message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
             failed = Failed(start.attempt, start.token, EndCause.FATAL, message)
             self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
@@ -520,7 +551,7 @@ class MasterServer:
             await self.membership.check_election_quorum()
         return self._roster.peers[await self._driver.transfer(target)].master_id
 
-    def _start_task(self, work: Any) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -610,10 +641,16 @@ class MasterServer:
         config = self._config
         status = self._driver.status()
         about = BackupInfo(
-            cluster_id=config.cluster_id, member=config.member, index=status.applied_index, epoch=status.epoch,
-            made_ms=self.wall_ms(), complete=True, masters=len(status.members.voters),
-            slots=config.slots, settings=dump_toml(self.settings),
-        )  # fmt: skip
+            cluster_id=config.cluster_id,
+            member=config.member,
+            index=status.applied_index,
+            epoch=status.epoch,
+            made_ms=self.wall_ms(),
+            complete=True,
+            masters=len(status.members.voters),
+            slots=config.slots,
+            settings=dump_toml(self.settings),
+        )
         backup = Backup(about, self.snapshot())
         return web.Response(body=await self._loop.run_in_executor(None, encode_backup, backup))
 
@@ -657,11 +694,12 @@ class MasterServer:
                 jobs[job.state] = jobs.get(job.state, 0) + 1
         avoided = {}
         loads = {}
+        epoch = self._epoch
         if self._controller is not None:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
+            epoch = self._controller.epoch
         workers = views.worker_infos(self.state, self.suspects(), avoided, loads)
-        epoch = self._controller.epoch if self._controller is not None else self._epoch
         leads = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
         return ClusterInfo(
@@ -700,8 +738,9 @@ async def serve_master(
         raise
     server = MasterServer(config, store, load_web)
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, *((signal.SIGINT,) if handle_sigint else ())):
-        loop.add_signal_handler(number, server.request_stop)
+    loop.add_signal_handler(signal.SIGTERM, server.request_stop)
+    if handle_sigint:
+        loop.add_signal_handler(signal.SIGINT, server.request_stop)
     address = await server.start(sock, host, port)
     logger.info("master %d (member %s) listens on %s, pid %d", config.master_id, config.member, address, os.getpid())
     error = await server.stopped

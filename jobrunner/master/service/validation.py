@@ -72,7 +72,9 @@ _Output = TypeVar("_Output", MapDone, BlockOffer)
 def validate(message: msgspec.Struct) -> msgspec.Struct:
     """Return the validated, possibly sanitized, request. Raises SpecError."""
     check = _CHECKS.get(type(message))
-    return (check and check(message)) or message
+    if check is None:
+        return message
+    return check(message) or message
 
 
 def _check_range(field: str, value: float, low: float, high: float) -> None:
@@ -133,7 +135,8 @@ def _check_master(master: AddMaster) -> None:
     _check_range("master", master.id, 0, _INT32_MAX)
     _check_form("member", master.member, _MEMBER_ID, "32 hexadecimal digits")
     _check_lengths(NAME_CHARS_MAX, {"address": master.address})
-    _check_range("port of the address", parse_host_port(master.address, "address")[1], 1, 65_535)
+    _, port = parse_host_port(master.address, "address")
+    _check_range("port of the address", port, 1, 65_535)
 
 
 def _truncate_reason(message: KillJob | DrainWorker) -> KillJob | DrainWorker:
@@ -178,8 +181,14 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
     if isinstance(item, Failed):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
         denials = tuple(replace(one, reason=one.reason[:NAME_CHARS_MAX]) for one in item.denials[: INPUT_PATHS_MAX + 1])
-        return replace(item, message=item.message[:MESSAGE_CHARS_MAX], traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
-                       record=item.record[:MESSAGE_CHARS_MAX], position=position, denials=denials)  # fmt: skip
+        return replace(
+            item,
+            message=item.message[:MESSAGE_CHARS_MAX],
+            traceback=item.traceback[-TRACEBACK_CHARS_MAX:],
+            record=item.record[:MESSAGE_CHARS_MAX],
+            position=position,
+            denials=denials,
+        )
     try:
         _check_files(item)
     except SpecError as error:
