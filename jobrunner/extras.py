@@ -61,7 +61,8 @@ class Extra(NamedTuple):
         `feature` is the subject of the message. `where` names a host other than the user's, as in "on this worker".
         """
         if missing := [module for module in self.modules if not _is_installed(module)]:
-            state = f"which {'is' if len(missing) == 1 else 'are'} not installed {where}".rstrip()
+            verb = "is" if len(missing) == 1 else "are"
+            state = f"which {verb} not installed {where}".rstrip()
             raise SpecError(f"{feature} needs {' and '.join(missing)}, {state}: {install_command(self.name)}")
 
 

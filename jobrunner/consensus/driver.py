@@ -546,7 +546,9 @@ class Driver:
         engine = self._engine
         settings = self._settings
         last = self._engine.snapshot
-        bytes_min = max(settings.snapshot_bytes, last.size // 2 if last else 0)  # Snapshot a large state less often.
+        bytes_min = settings.snapshot_bytes
+        if last:  # Snapshot a large state less often.
+            bytes_min = max(bytes_min, last.size // 2)
         if self._applied_bytes < bytes_min and self._applied_entries < settings.snapshot_entries:
             return
         if self._snapshotting is not None or engine.installing or engine.applied_index > engine.log.durable_index:

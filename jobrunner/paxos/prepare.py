@@ -111,7 +111,8 @@ def give_up(me: PaxosState, role: Preparing) -> None:
 
 def on_promise(me: PaxosState, role: Preparing, sender: MemberId, promise: Promise) -> None:
     if sender not in role.promises:
-        role.promises[sender], role.progress_ms = promise, me.now_ms
+        role.promises[sender] = promise
+        role.progress_ms = me.now_ms
         advance(me, role)
 
 

@@ -23,7 +23,9 @@ def split_address(text: str) -> tuple[str, int]:
         port = rest.removeprefix(":")
     else:
         host, _, port = text.partition(":")
-    return canonical_host(host), int(port) if port.isdecimal() else 0
+    if not port.isdecimal():
+        return canonical_host(host), 0
+    return canonical_host(host), int(port)
 
 
 def canonical_host(host: str) -> str:

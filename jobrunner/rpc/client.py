@@ -226,12 +226,16 @@ class MasterClient:
 
     def _make_failure(self, search: _LeaderSearch, deadline_s: float) -> Unavailable:
         failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
-        reached = bool(search.last)
-        reason = failures[-1] if failures and not reached else search.failure
-        what = "responded as leader" if reached else "could be reached"
-        text = f"no master of {', '.join(self._dialers)} {what} for {deadline_s:g} s" + (
-            f" ({reason})" if reason else ""
-        )
+        reason = search.failure
+        if search.last:
+            what = "responded as leader"
+        else:
+            what = "could be reached"
+            if failures:
+                reason = failures[-1]
+        text = f"no master of {', '.join(self._dialers)} {what} for {deadline_s:g} s"
+        if reason:
+            text += f" ({reason})"
         if search.sent:
             return Unknown(f"{text}; the request may or may not have been executed")
         return Unavailable(text)

@@ -453,9 +453,8 @@ class Connection:
         self._timer_at = inf
         expired = self._channel.expire(self._clock.now())
         for call, sent in expired.calls.items():
-            self._resolve(
-                call, self._lost(sent, "did not respond in time" if sent else "did not accept the call in time")
-            )
+            why = "did not respond in time" if sent else "did not accept the call in time"
+            self._resolve(call, self._lost(sent, why))
         for request in expired.requests:
             if task := self._tasks.pop(request, None):
                 task.cancel()
@@ -490,7 +489,7 @@ class Connection:
         if self._writer is not None:  # `run` was called, and so was `on_open`.
             self._loop.call_soon(self._call_owner, "on_close", self._handler.on_close, self)
 
-    def _call_owner(self, name: str, callback: Any, *arguments: Any) -> None:
+    def _call_owner(self, name: str, callback: Callable[..., object], *arguments: object) -> None:
         try:
             callback(*arguments)
         except BadFrame:

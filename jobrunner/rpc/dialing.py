@@ -7,7 +7,6 @@ import random
 import socket as sockets
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any
 
 import aiohttp
 import msgspec
@@ -286,7 +285,7 @@ class Dialer:
         *,
         on_up: OnConnection,
         on_down: OnConnection,
-        on_failure: Callable[[], Any],
+        on_failure: Callable[[], object],
         backoff: Backoff,
         stable_s: float,
     ) -> None:
@@ -315,11 +314,13 @@ class Dialer:
                 connection = await self._dial()
             except JobrunnerError as error:
                 if self.failure is None or str(error) != str(self.failure):
-                    if error.fields.get("is_unresolved"):
+                    if isinstance(error, Denied):
+                        level = logging.WARNING
+                    elif error.fields.get("is_unresolved"):
                         level = logging.INFO
                     else:
                         level = logging.DEBUG
-                    logger.log(logging.WARNING if isinstance(error, Denied) else level, "%s", error)
+                    logger.log(level, "%s", error)
                 self.failure = error
                 self._call_owner(self._on_failure)
             else:
@@ -338,7 +339,7 @@ class Dialer:
         if self._loop.time() - since >= self._stable_s:
             self._backoff.reset()
 
-    def _call_owner(self, callback: Callable[..., Any], *arguments: Connection) -> None:
+    def _call_owner(self, callback: Callable[..., object], *arguments: Connection) -> None:
         try:
             callback(*arguments)
         except Exception:

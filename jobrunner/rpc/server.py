@@ -172,9 +172,14 @@ class RpcServer:
             wire.close(linger=True)
             return socket
         connection = Connection(
-            wire, peer, handler=self._handler, settings=self._settings, clock=self._clock, fast_path=self._fast_path,
+            wire,
+            peer,
+            handler=self._handler,
+            settings=self._settings,
+            clock=self._clock,
+            fast_path=self._fast_path,
             outbox=self.outbox,
-        )  # fmt: skip
+        )
         self.connections.add(connection)
         try:
             await connection.run()

@@ -28,9 +28,11 @@ def certificates_of(section: ClusterSection) -> Certificates | None:
     """Return the configured certificates, or None without TLS. Raises SpecError if only some files are set."""
     certificates = Certificates(section.tls_ca, section.tls_cert, section.tls_key)
     named = [bool(path) for path in (certificates.ca, certificates.cert, certificates.key)]
-    if any(named) and not all(named):
+    if not any(named):
+        return None
+    if not all(named):
         raise SpecError("cluster.tls_ca, cluster.tls_cert, cluster.tls_key: give all three files, or none")
-    return certificates if all(named) else None
+    return certificates
 
 
 @lru_cache(8)

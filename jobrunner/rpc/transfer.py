@@ -167,7 +167,8 @@ async def download(
                     raise Refused(f"{address}: blob {blob.hash[:12]} exceeds limits.job_data_bytes_max")
                 return await receive(read, size, blob.hash, path, is_durable=is_durable)
         except (Unavailable, Refused, CorruptData) as error:
-            failure = failure if number and isinstance(failure, Unavailable) else error
+            if number == 0 or not isinstance(failure, Unavailable):  # A retry may succeed, so that error is kept.
+                failure = error
     raise failure
 
 

@@ -186,8 +186,10 @@ def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
     if not progress.is_caught_up(me.log.last_index, me.now_ms, within_ms=me.settings.election_ms):
         raise MemberBehind(
             f"{member} has {progress.match} of {me.log.last_index} entries: it can vote when it has caught up",
-            member=member, index=progress.match, last_index=me.log.last_index,
-        )  # fmt: skip
+            member=member,
+            index=progress.match,
+            last_index=me.log.last_index,
+        )
 
 
 def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: Configuration) -> None:
@@ -202,8 +204,10 @@ def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: 
     if responsive < needed:
         raise QuorumAtRisk(
             f"of the {len(voters)} voters after this change, only {responsive} respond, but {needed} are needed",
-            member=member, voters=len(voters), responsive=responsive,
-        )  # fmt: skip
+            member=member,
+            voters=len(voters),
+            responsive=responsive,
+        )
 
 
 def retire_if_removed(me: MemberState, role: Leader) -> None:
@@ -339,7 +343,8 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
         if progress.inflight and progress.bulk != bulk:
             return False
         if bulk and progress.state is ProgressState.PROBE:
-            entries, bulk = [], False  # Find the match point first: a wrong guess would waste a large message.
+            entries = []  # Find the match point first: a wrong guess would waste a large message.
+            bulk = False
         elif bulk:
             entries = me.log.slice(first, last, settings.bulk_bytes_max)
     prev_term = me.log.term_at(prev)

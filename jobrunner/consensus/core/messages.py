@@ -35,8 +35,10 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
     def __str__(self) -> str:
         shown = ""
-        if self.kind == EntryKind.DATA:
-            shown = " " + (repr(self.data)[1:] if len(self.data) <= 24 else f"{len(self.data)} bytes")
+        if self.kind == EntryKind.DATA and len(self.data) <= 24:
+            shown = f" {repr(self.data).removeprefix('b')}"
+        elif self.kind == EntryKind.DATA:
+            shown = f" {len(self.data)} bytes"
         elif self.kind == EntryKind.CONFIG:
             shown = f" {decode_configuration(self)}"
         return f"{self.term}/{self.index} {self.kind.name}{shown}"

@@ -44,7 +44,9 @@ class StoredSnapshot:
         """Return the state machine's bytes. Raises CorruptData."""
         data = self._data
         self._data = None
-        return bytes(decode_snapshot(self.read(0, self.size), path).data if data is None else data)
+        if data is not None:
+            return bytes(data)
+        return bytes(decode_snapshot(self.read(0, self.size), path).data)
 
     def __del__(self) -> None:
         with contextlib.suppress(OSError):
