@@ -12,7 +12,7 @@ On file systems, one atomic rename publishes the output; during a replacement th
 stores, files appear one at a time and `_SUCCESS` comes last, so read with `open_output` or wait for `_SUCCESS`.
 
     committer.py    the committer interface and the built-in committers, which use directory/ and object_store/
-    registry.py     committers by name, including plugins, and the choice of one for an output
+    registry.py     committers by name, and the choice of one for an output
     table/          the committer for Delta and Iceberg tables
     nesting.py      the check that a new output is not inside another one, or inside a table
     manifest.py     COMMIT.json and _SUCCESS

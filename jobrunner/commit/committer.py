@@ -111,7 +111,7 @@ class OutputCommitter(ABC):
     def validate(cls, request: OutputRequest) -> OutputTarget:
         """Check that a job can write this output now, without changing the output. Raises SpecError.
 
-        The result names the registered committer that will run the job, which may be a fallback for this store. This
+        The result names the committer that will run the job, which may be a fallback for this store. This
         check only serves to fail fast: `publish` must not rely on it.
         """
 
@@ -221,14 +221,12 @@ def _proving_refusals(committer: OutputCommitter) -> Iterator[None]:
         raise
 
 
-def _set_up(committer: OutputCommitter, action: Callable[[], None], plan: CommitPlan) -> None:
-    """Run setup between two proofs of access, which are skipped if the plan has no sentinel."""
-    if not plan.output.has_sentinel:
-        return action()
+def _set_up(committer: OutputCommitter, action: Callable[[], None]) -> None:
+    """Run setup between two proofs of access, because a mount can disappear while it runs."""
     committer.prove_access()
     with _proving_refusals(committer):
         action()
-    return committer.prove_access()
+    committer.prove_access()
 
 
 # --- file systems -----------------------------------------------------------------------------------------------------
@@ -284,11 +282,7 @@ class DirectoryCommitter(OutputCommitter):
     def prove_access(self) -> None:
         paths = self.paths
         disk = self._disk
-        if self._plan.output.has_sentinel:
-            is_seen = staging.find_sentinel(paths, disk) is not None
-        else:
-            is_seen = disk.stat(paths.staging) is not None or disk.stat(paths.trash) is not None
-        if not is_seen and inspect_output(paths.output, disk).job != paths.job:
+        if staging.find_sentinel(paths, disk) is None and inspect_output(paths.output, disk).job != paths.job:
             what = "is not the directory that the submitter saw"
             if disk.stat(paths.parent) is None:
                 what = "does not exist"
@@ -317,7 +311,7 @@ class DirectoryCommitter(OutputCommitter):
         def action() -> None:
             staging.set_up(self.paths, self._disk, self._tested)
 
-        _set_up(self, lambda: self._retry.run(action, what="set up", url=self.paths.output), self._plan)
+        _set_up(self, lambda: self._retry.run(action, what="set up", url=self.paths.output))
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
         return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)
@@ -432,11 +426,7 @@ class ObjectStoreCommitter(OutputCommitter):
     def prove_access(self) -> None:
         paths = self.paths
         store = self.store
-        if self._plan.output.has_sentinel:
-            is_seen = store.head(paths.sentinel) is not None
-        else:
-            is_seen = bool(store.list_files(paths.staging))
-        if not is_seen and inspect_store_output(paths, store).job != paths.job:
+        if store.head(paths.sentinel) is None and inspect_store_output(paths, store).job != paths.job:
             raise StageGone(f"{self._shown} is not in the store that the submitter saw", url=paths.url)
 
     def check_writable(self, *, thorough: bool) -> None:
@@ -451,7 +441,7 @@ class ObjectStoreCommitter(OutputCommitter):
             can_withdraw = self.store.can_withdraw and output.can_withdraw
             set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw)
 
-        _set_up(self, lambda: self._retry.run(action, what="set up", url=self._shown), self._plan)
+        _set_up(self, lambda: self._retry.run(action, what="set up", url=self._shown))
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
         return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)

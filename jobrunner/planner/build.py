@@ -292,7 +292,6 @@ def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compressi
         can_swap=target.can_swap,
         can_withdraw=target.can_withdraw,
         not_promised=target.not_promised,
-        has_sentinel=True,
         limit=spec.limit,
         is_on_overlay=is_on_overlay(target.url),
         is_printed=spec.is_printed,

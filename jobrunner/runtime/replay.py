@@ -53,13 +53,13 @@ class Replay(msgspec.Struct):
 
         Propagates errors from user code, imports and I/O.
         """
-        output = msgspec.structs.replace(
-            plan.output, url=str(self.home / "output"), commit="directory", has_sentinel=False
-        )
+        output = msgspec.structs.replace(plan.output, url=str(self.home / "output"), commit="directory")
         plan = msgspec.structs.replace(plan, output=output)
         code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps)
         if stage.final:
-            committer_for(plan).set_up()
+            committer = committer_for(plan)
+            committer.write_sentinel()
+            committer.set_up()
         attempts = LocalAttempts(code, self.home, log=self.log)
         attempts.cluster_token = self.cluster_token
         attempts.certificates = self.certificates

@@ -131,9 +131,6 @@ class OutputPlan(PlanValue, frozen=True):
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []
-    has_sentinel: bool = (
-        False  # The submitter created the sentinel (see commit/directory/paths.py). Older clients do not.
-    )
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
     formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest.
     is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.

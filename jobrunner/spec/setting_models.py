@@ -268,7 +268,7 @@ class OutputSection(Section):
     )
     commit: str = Field(
         default="auto",
-        description="preferred committer: auto (the store's best), manifest (leave files in place), or a plugin's name",
+        description="preferred committer: auto (the store's best) or manifest (leave files in place)",
     )
     compression: Literal["none", "gzip", "zstd", "bz2", "deflate", "snappy"] = Field(
         default="none",

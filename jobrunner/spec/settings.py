@@ -311,7 +311,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "output.publish_attempts_max": "attempts to publish the output after transient errors: an integer, at least 1",
     "output.retry_ms": "delay between publish attempts: an integer, at least 1 (ms)",
     "output.commit_timeout_ms": "how long an interrupted publication waits for a worker that can access the output: an integer, at least 0 (ms)",
-    "output.commit": "preferred committer: auto (the store's best), manifest (leave files in place), or a plugin's name: text",
+    "output.commit": "preferred committer: auto (the store's best) or manifest (leave files in place): text",
     "output.compression": "compression of line-based output, which adds a suffix; csv and jsonl allow only gzip and zstd: one of none, gzip, zstd, bz2, deflate, snappy",
     "output.regroup_bytes": "with partition_by after a shuffle, the uncompressed size of a partition's rows above which it gets another file; 0: do not regroup rows, so that each task writes a file to each partition: an integer, at least 0 (bytes)",
     "output.external_lock": "lock service in which a job locks its output against external tools: zookeeper://host:port/path, etcd://... or consul://...; empty: none: text",

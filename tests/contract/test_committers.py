@@ -1,56 +1,67 @@
-"""The contract of OutputCommitter, for every registered committer and for a plugin (ledger.py).
+"""The properties of the commit protocol, for every committer of files and every kind of storage.
 
-Every step runs on a new committer instance, as it would on another worker. Faults inside a step depend on the
-implementation, and are tested in tests/unit/commit.
+What is particular to one committer is tested in tests/unit/commit. Tables have their own properties, because jobs add
+to them: see tests/integration/stores/test_table_commits.py.
 """
 
 import contextlib
+import itertools
 import os
-import subprocess
-import sys
-import uuid
+import shutil
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import fsspec
-import msgspec
 import pytest
 
-from jobrunner import open_output
-from jobrunner.commit import registry
-from jobrunner.commit.committer import DirectoryCommitter, OutputCommitter, OutputRequest
+from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.recovery import RecoveryOutcome
-from jobrunner.commit.registry import choose_committer, committer_at, committer_for, committer_named, committer_names
-from jobrunner.errors import CommitRefused, JobrunnerError, SpecError
-from jobrunner.ids import Token
-from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
+from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StageGone
+from jobrunner.failpoints import NAMES, arm
+from jobrunner.ids import job_id_from_number
+from jobrunner.protocol.worker import Winners
 from jobrunner.storage import capabilities
-from tests.contract.ledger import LedgerCommitter
-from tests.support.commit_fixtures import make_plan
-from tests.support.stores.fakes import FakeStore
+from tests.support.commit_actors import Killed
+from tests.support.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint, set_up
+from tests.support.commit_outputs import (
+    BucketOutput,
+    FaultyOutput,
+    LocalOutput,
+    Output,
+    RegisteredOutput,
+    TreeOutput,
+    Workers,
+    do_nothing,
+)
+from tests.support.stores.fakes import FakeStore, LostResponses, RepeatedRequests, WeakAborts
+from tests.support.stores.trees import FakeTree, FalseSuccess, LostRenameResponses, MovesInside
 
-ROOT = Path(__file__).resolve().parents[2]
-Install = Callable[..., Path]
+KINDS = ("multipart", "move", "manifest")
+TREES = {tree.__name__: tree for tree in (FakeTree, MovesInside, FalseSuccess, LostRenameResponses)}
+# The class of a store, its kind, and the committer.
+STORES = {
+    f"{store.__name__}-{kind}-{commit}": (store, kind, commit)
+    for store, kind, commit in [
+        *((store, kind, kind) for store in (FakeStore, LostResponses, RepeatedRequests) for kind in KINDS),
+        *((store, kind, "manifest") for store in (FakeStore, RepeatedRequests) for kind in ("multipart", "move")),
+        (WeakAborts, "multipart", "multipart"),
+    ]
+}
+FAULTY = ["local", *TREES, *STORES]
+POINTS = [name for name in NAMES if name.startswith("commit.") and "retract" not in name and name != "commit.sealed"]
 
+NOTHING = "nothing"
+OLD = "an old output"
+EMPTY = "an empty directory"
+DELETED = "an old output that is deleted by hand"
+# Each storage, and what is at the output when job 2 starts.
+STARTS = [*((name, NOTHING) for name in FAULTY), *((name, OLD) for name in FAULTY if name != "MovesInside")]
 
-@pytest.fixture
-def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install]:
-    """Return a function that installs a package with the given entry points, and returns its `sys.path` entry."""
-
-    def install(**points: str) -> Path:
-        name = f"plugin_{uuid.uuid4().hex}"
-        info = tmp_path / "site" / f"{name}-1.dist-info"
-        info.mkdir(parents=True)
-        (info / "METADATA").write_text(f"Name: {name}\nVersion: 1\n")
-        lines = [f"[{registry.ENTRY_POINT_GROUP}]", *(f"{name} = {target}" for name, target in points.items())]
-        (info / "entry_points.txt").write_text("\n".join(lines))
-        monkeypatch.syspath_prepend(info.parent)
-        registry._plugins.cache_clear()
-        return info.parent
-
-    yield install
-    registry._plugins.cache_clear()
+with_faults = pytest.mark.parametrize("output", FAULTY, indirect=True)
+with_faults_from_each_start = pytest.mark.parametrize(("output", "before"), STARTS, indirect=["output"])
 
 
 def mount(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,210 +86,384 @@ def mount(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capabilities, "GenericStore", lambda filesystem, scheme: store)
 
 
-class Output:
-    """An output URL and the committer under test."""
-
-    def __init__(self, name: str, url: str) -> None:
-        self.name, self.url = name, url
-
-    def submit(self, number: int = 1) -> "Job":
-        target = committer_named(self.name).validate(OutputRequest(self.url, "error"))
-        assert target.commit == self.name
-        flags = {name: getattr(target, name) for name in ("can_create", "can_swap", "can_withdraw")}
-        job = Job(make_plan(number, target.url, "error", target.commit, has_sentinel=True, **flags))
-        job.committer.write_sentinel()
-        return job
-
-    def lines(self) -> list[str] | None:
-        """Return what a reader sees, or None if there is no output. `verify` must agree."""
-        report = committer_at(self.url).verify(self.url)
-        try:
-            lines = list(open_output(self.url).lines())
-        except SpecError:
-            assert not report.ok
-            return None
-        assert (report.problems, report.records) == ([], len(lines))
-        return lines
-
-    def leftovers(self) -> list[Any]:
-        return committer_at(self.url).open_location(self.url).leftovers()
-
-    def collect_garbage(self) -> None:
-        for leftover in self.leftovers():
-            assert not leftover.is_decided
-            committer_at(self.url).open_location(self.url).delete(leftover)
-        assert self.leftovers() == []
+@pytest.fixture(autouse=True)
+def disarm_failpoints() -> Iterator[None]:
+    yield
+    arm("")
 
 
-class Job:
-    def __init__(self, plan: Any) -> None:
-        self.plan = plan
-
-    @property
-    def committer(self) -> OutputCommitter:
-        return committer_for(self.plan)
-
-    def attempt(self, partition: int, text: str, attempt: int = 0) -> Winner:
-        token = Token(100 + 10 * partition + attempt)
-        with self.committer.open_attempt(partition, attempt, token) as files:
-            files.create(f"part-{partition:05d}.txt").write(f"{text}\n".encode(), records=1)
-            return Winner(partition, attempt, token, files.seal())
-
-    def prepare(self, *texts: str) -> Winners:
-        self.committer.set_up()
-        return Winners([self.attempt(partition, text) for partition, text in enumerate(texts)], {})
-
-    def finish(self, winners: Winners) -> None:
-        self.committer.publish(winners)
-        self.committer.clean_up()
+@pytest.fixture
+def memory() -> Iterator[Path]:
+    """A directory on a RAM disk if there is one, since some tests run thousands of operations."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as directory:
+        yield Path(directory)
 
 
-@pytest.fixture(params=[*committer_names(), "ledger"])
-def output(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, install: Install) -> Output:
+@pytest.fixture(params=[*BUILT_IN, *FAULTY])
+def output(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Output:
     """A committer that does not support local paths needs a URL here."""
     name = request.param
-    install(ledger="tests.contract.ledger:LedgerCommitter")
+    if name == "local":
+        return LocalOutput(request.getfixturevalue("memory"))
+    if name in TREES:
+        return TreeOutput(TREES[name]())
+    if name in STORES:
+        store, kind, commit = STORES[name]
+        return BucketOutput(store(kind), commit)
     if name == "rename":
-        return Output(name, f"{request.getfixturevalue('hdfs').urls['hdfs']}/contract/{tmp_path.name}")
-    if name in ("multipart", "move", "manifest"):
+        return RegisteredOutput(name, f"{request.getfixturevalue('hdfs').urls['hdfs']}/contract/{tmp_path.name}")
+    if name in KINDS:
         mount(FakeStore(name), monkeypatch)
-        return Output(name, "fake://bucket/out")
-    return Output(name, str(tmp_path / "out"))
+        return RegisteredOutput(name, "fake://bucket/out")
+    return RegisteredOutput(name, str(tmp_path / "out"))
 
 
-# --- the contract ----------------------------------------------------------------------------------------------------
+def whole(number: int, parts: int = 2) -> list[str]:
+    """Return the lines of a job whose first attempts have all won."""
+    return [f"{job_id_from_number(number)}\t{partition}-0-{100 + partition}" for partition in range(parts)]
+
+
+def second_job(output: Output, before: str) -> Workers:
+    """Return job 2, which starts with `before` at the output."""
+    if before == NOTHING:
+        return output.job(2)
+    if before == EMPTY:
+        output.path.mkdir()
+    else:
+        run_job(output.job(1), 3)
+    return output.job(2, "replace")
+
+
+def collect_garbage(output: Output) -> None:
+    for leftover in output.location().leftovers():
+        assert not leftover.is_decided
+        output.location().delete(leftover)
+    assert output.leftovers() == []
+
+
+# --- whole steps -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("parts", [0, 3])
+def test_output_appears_whole_when_it_is_published(output: Output, parts: int) -> None:
+    job = output.job()
+    winners = prepare(job, parts)
+    assert output.lines() is None
+    if isinstance(output, FaultyOutput):
+        assert output.visible() == []
+    job.publish(winners)
+    assert output.lines() == whole(1, parts)
+    job.clean_up()
+    assert output.lines() == whole(1, parts) and output.leftovers() == []
+    manifest = output.manifest()
+    assert [part.name for part in manifest.parts] == [f"part-{number:05d}.txt" for number in range(parts)]
+    assert (manifest.commit, manifest.counters, manifest.inputs[0].url) == (output.commit, {"lines": 7}, "/data/a.txt")
 
 
 def test_steps_are_idempotent(output: Output) -> None:
-    job = output.submit()
-    job.committer.set_up()
-    winners = job.prepare("a", "b")
-    job.committer.set_up()
-    job.committer.prove_access()
-    job.committer.check_writable(thorough=True)
-    for _ in range(2):
-        job.committer.publish(winners)
-        assert output.lines() == ["a", "b"]
-    assert job.committer.retract() == job.committer.retract() == "published"
-    assert [job.committer.clean_up(), job.committer.clean_up()] == [True, False]
-    job.committer.prove_access()
-    assert output.lines() == ["a", "b"] and output.leftovers() == []
-    assert open_output(output.url).manifest.commit == output.name
-    with pytest.raises(SpecError, match="exists"):
-        output.submit(2)
+    """A step is reassigned whenever its response is lost."""
+    job = output.job()
+    set_up(job)
+    winners = prepare(job)
+    job.set_up()
+    job.prove_access()
+    job.check_writable(thorough=True)
+    for step in (lambda: job.publish(winners), job.set_up, lambda: job.publish(winners)):
+        step()
+        assert output.lines() == whole(1)
+    assert job.retract() == job.retract() == "published"
+    assert [job.clean_up(), job.clean_up()] == [True, False]
+    job.prove_access()
+    job.publish(winners)
+    assert job.retract() == "published"
+    assert output.lines() == whole(1) and output.leftovers() == []
 
 
 def test_only_winning_attempt_is_published(output: Output) -> None:
-    job = output.submit()
-    job.committer.set_up()
-    _, winner, _, discarded = (job.attempt(0, f"attempt {number}", number) for number in range(4))
+    """A losing attempt may seal its files at any time."""
+    job = output.job()
+    set_up(job)
+    _, winner, _, discarded = (run_attempt(job, 0, attempt=number, token=5 + number) for number in range(4))
     for _ in range(2):
-        job.committer.discard_attempt(0, discarded.attempt, discarded.token)
-    job.finish(Winners([winner], {}))
-    assert output.lines() == ["attempt 1"] and output.leftovers() == []
+        job.discard_attempt(0, discarded.attempt, discarded.token)
+    job.publish(Winners([winner], {}))
+    job.clean_up()
+    assert output.lines() == [f"{job.paths.job}\t0-1-6"] and output.leftovers() == []
+
+
+def test_attempt_runs_once_and_never_after_its_job(output: Output) -> None:
+    """A second run could change a winner's files, and a late one would leak files next to the output."""
+    job = output.job()
+    winners = prepare(job)
+    with pytest.raises(Refused, match="has run before"):
+        run_attempt(job, 0)
+    job.publish(winners)
+    job.clean_up()
+    with pytest.raises(StageGone):
+        job.open_attempt(0, 1, 200)
+    assert output.lines() == whole(1) and output.leftovers() == []
+
+
+def test_replacement_leaves_no_old_files(output: Output) -> None:
+    """Old parts among the new ones would be read as results."""
+    if not output.can_replace:
+        pytest.skip("this storage cannot replace an output")
+    run_job(second_job(output, OLD))
+    assert output.lines() == whole(2) and output.leftovers() == []
 
 
 def test_only_one_of_two_jobs_is_published(output: Output) -> None:
     """Jobs in different clusters share no lock, and both have passed validation."""
-    first, second = output.submit(1), output.submit(2)
-    winners, late = first.prepare("first"), second.prepare("second", "second")
-    first.finish(winners)
-    with pytest.raises(CommitRefused):
-        second.committer.publish(late)
-    assert second.committer.retract() == "withdrawn"
-    second.committer.clean_up()
-    assert output.lines() == ["first"] and output.leftovers() == []
+    first = output.job(1)
+    second = output.job(2)
+    winners = prepare(first, 1)
+    late = prepare(second)
+    first.publish(winners)
+    first.clean_up()
+    with pytest.raises(CommitRefused, match=r"exists \(the output of j-0+1\)"):
+        second.publish(late)
+    assert second.retract() == "withdrawn"
+    second.clean_up()
+    assert output.lines() == whole(1, 1) and output.leftovers() == []
+    if isinstance(output, RegisteredOutput):
+        with pytest.raises(SpecError, match="exists"):
+            output.job(3)
 
 
 def test_zombies_cannot_change_published_output(output: Output) -> None:
     """Workers that were presumed dead resume each kind of step after the job has finished."""
-    job = output.submit()
-    winners = job.prepare("winner")
-    with job.committer.open_attempt(0, 1, 999) as paused:
+    job = output.job()
+    winners = prepare(job)
+    with job.open_attempt(0, 1, 999) as paused:
         writer = paused.create("part-00000.txt")
-        job.finish(winners)
+        job.publish(winners)
+        job.clean_up()
         for step in (
             lambda: (writer.write(b"zombie\n", records=1), paused.seal()),
-            job.committer.set_up,
-            lambda: job.attempt(0, "zombie", 2),
-            lambda: job.committer.publish(winners),
-            job.committer.clean_up,
+            job.set_up,
+            lambda: run_attempt(job, 0, attempt=2, token=1000),
+            lambda: job.publish(winners),
+            job.clean_up,
         ):
             with contextlib.suppress(JobrunnerError, OSError):
                 step()
-            assert output.lines() == ["winner"]
-    if committer_named(output.name).discards_eagerly:
-        job.committer.discard_attempt(0, 0, winners.winners[0].token)
-    output.collect_garbage()
-    assert output.lines() == ["winner"]
+            assert output.lines() == whole(1)
+    if committer_named(output.commit).discards_eagerly:
+        job.discard_attempt(0, 0, winners.winners[0].token)
+    collect_garbage(output)
+    assert output.lines() == whole(1)
 
 
 @pytest.mark.parametrize("step", ["retract", "clean_up"])
 def test_aborted_job_cannot_be_published(output: Output, step: str) -> None:
-    job = output.submit()
-    winners = job.prepare("aborted")
-    assert getattr(job.committer, step)() == ("withdrawn" if step == "retract" else True)
-    with pytest.raises(JobrunnerError):
-        job.committer.publish(winners)
-    job.committer.clean_up()
+    """Once the job has failed, a stale publisher must find nothing to publish."""
+    job = output.job()
+    winners = prepare(job)
+    if step == "retract":
+        assert job.retract() == "withdrawn"
+        with pytest.raises(CommitRefused, match="nothing was published"):
+            job.publish(winners)
+    else:
+        assert job.clean_up()
+        with pytest.raises(StageGone):  # Without the sentinel, the publisher cannot prove that it sees the storage.
+            job.publish(winners)
+    job.clean_up()
     assert output.lines() is None and output.leftovers() == []
-    following = output.submit(2)
-    following.finish(following.prepare("next"))
-    assert output.lines() == ["next"]
+    run_job(output.job(2))
+    assert output.lines() == whole(2)
 
 
 @pytest.mark.parametrize("last_step", ["write_sentinel", "seal", "publish"])
 def test_crash_between_steps_leaves_whole_output_or_none(output: Output, last_step: str) -> None:
     """The cluster is lost, and an operator runs `recover` and then `gc`."""
-    job = output.submit()
+    job = output.job()
+    job.write_sentinel()
+    expected = None
+    outcome = RecoveryOutcome.UNDECIDED
     if last_step != "write_sentinel":
-        winners = job.prepare("a", "b")
+        winners = prepare(job)
     if last_step == "publish":
-        job.committer.publish(winners)
-    expected = ["a", "b"] if last_step == "publish" else None
+        job.publish(winners)
+        expected = whole(1)
+        outcome = RecoveryOutcome.PUBLISHED
     assert output.lines() == expected
-    outcome = RecoveryOutcome.PUBLISHED if expected else RecoveryOutcome.UNDECIDED
-    assert [(one.job, one.outcome) for one in committer_at(output.url).recover(output.url)] == [(job.plan.job, outcome)]
-    output.collect_garbage()
+    assert [(one.job, one.outcome) for one in output.location().recover()] == [(job.paths.job, outcome)]
+    collect_garbage(output)
     assert output.lines() == expected
+
+
+# --- faults inside a step --------------------------------------------------------------------------------------------
+
+
+class Fault:
+    """A hook that calls `action` once, at the request with the given index."""
+
+    def __init__(self, index: int, action: Callable[[], None]) -> None:
+        self._index = index
+        self._action = action
+        self._requests = itertools.count()
+        self.has_struck = False
+
+    def __call__(self) -> None:
+        if next(self._requests) == self._index:
+            self.has_struck = True
+            self._action()
+
+
+def at_each_request(output: FaultyOutput, action: Callable[[], None], *, requests_min: int = 6) -> Iterator[Fault]:
+    """Yield a fault for each request of a step, and then one that comes too late. Each gets an empty storage."""
+    for index in itertools.count():
+        print(f"fault at request {index}")
+        fault = Fault(index, action)
+        yield fault
+        output.before = output.after = do_nothing
+        output.clear()
+        if not fault.has_struck:
+            assert index >= requests_min
+            return
+
+
+@with_faults
+def test_missing_winner_file_is_corruption(output: FaultyOutput) -> None:
+    """The file was sealed, so its absence means data loss. Skipping it would publish a partial output."""
+    job = output.job()
+    winners = prepare(job)
+    output.lose_staged_files()
+    with pytest.raises(CorruptData, match="attempt 0 of partition 0"):
+        job.publish(winners)
+    assert output.lines() is None
+
+
+@with_faults_from_each_start
+@pytest.mark.parametrize("point", POINTS)
+def test_step_failing_at_any_point_is_finished_by_retry(output: FaultyOutput, before: str, point: str) -> None:
+    job = second_job(output, before)
+    arm(f"{point}=error")
+    run_job_with_failpoint(job)
+    manifest = output.manifest()
+    assert (manifest.job, len(output.lines()), len(manifest.files)) == (job.paths.job, 2, 4)  # With the bad records.
+    assert output.leftovers() == []
+
+
+@with_faults_from_each_start
+def test_publisher_killed_at_any_request_is_finished_by_another(output: FaultyOutput, before: str) -> None:
+    """Readers see the old output, nothing, or the new output, but never a mixture."""
+
+    def kill() -> None:
+        raise Killed
+
+    for fault in at_each_request(output, kill):
+        job = second_job(output, before)
+        old = output.lines()
+        winners = prepare(job)
+        output.before = fault
+        with contextlib.suppress(Killed):
+            job.publish(winners)
+        output.before = do_nothing
+        assert output.lines() in (old, None, whole(2))
+        job.publish(winners)
+        assert output.lines() == whole(2)
+        job.clean_up()
+        assert output.lines() == whole(2) and output.leftovers() == []
+
+
+@pytest.mark.parametrize("output", ["local", *STORES], indirect=True)  # LostRenameResponses does this at every rename.
+@pytest.mark.parametrize("before", [NOTHING, OLD])
+def test_request_that_is_applied_but_answered_with_an_error(output: FaultyOutput, before: str) -> None:
+    """Whether the publisher retries or is retracted, the outcome agrees with what readers see."""
+    for number in (*output.transient_errors, *output.final_errors):
+
+        def fail(number: int = number) -> None:
+            raise OSError(number, os.strerror(number))
+
+        for fault in at_each_request(output, fail, requests_min=5):
+            job = second_job(output, before)
+            old = output.lines()
+            winners = prepare(job)
+            output.after = fault
+            outcome = "published"
+            try:
+                job.publish(winners)
+            except CommitRefused:
+                assert number in output.final_errors
+                outcome = job.retract()
+            output.after = do_nothing
+            job.clean_up()
+            assert output.lines() == {"published": whole(2), "withdrawn": old}[outcome]
+            assert output.leftovers() == []
+
+
+@pytest.mark.parametrize(("output", "before"), [*STARTS, ("local", EMPTY), ("local", DELETED)], indirect=["output"])
+@pytest.mark.parametrize("until", ["published", "cleaned up", "replaced", "retracted"])
+def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, until: str) -> None:
+    """It pauses before a request while other workers go on. It could remove a later output or publish a failed job."""
+    if until == "retracted" and not output.can_fence:
+        pytest.skip("this store cannot withdraw a reservation; see retract_store")
+    if until == "replaced" and not output.can_replace:
+        pytest.skip("this storage cannot replace an output")
+    seen: list[list[str] | None] = []
+
+    def overtake() -> None:
+        allowed = [old]
+        if before == DELETED and output.lines() == old:
+            shutil.rmtree(output.path)
+            allowed = [None]
+        if output.commit in ("multipart", "move"):  # Another thread of the publisher may overwrite an old part.
+            allowed.append(None)
+        if until != "retracted":
+            job.publish(winners)
+        if until != "retracted" or job.retract() == "published":
+            allowed = [whole(2)]
+        if until != "published":
+            job.clean_up()
+        if until == "replaced":
+            run_job(output.job(3, "replace"), 1)
+            allowed = [whole(3, 1)]
+        assert output.lines() in allowed
+        seen.append(output.lines())
+
+    for fault in at_each_request(output, overtake):
+        seen.clear()
+        job = second_job(output, before)
+        old = output.lines()
+        winners = prepare(job)
+        output.before = fault
+        with contextlib.suppress(CommitRefused, CorruptData, StageGone):
+            job.publish(winners)
+        if not fault.has_struck:
+            continue
+        assert [output.lines()] == seen
+        if until in ("published", "retracted") or output.creates_parents:
+            job.clean_up()
+        assert [output.lines()] == seen and output.leftovers() == []
+
+
+@with_faults
+def test_stale_setup_does_not_disturb_running_job(output: FaultyOutput) -> None:
+    """It pauses before a request while another setup and the attempts run."""
+    job = output.job()
+    prepared: list[Winners] = []
+    for fault in at_each_request(output, lambda: prepared.append(prepare(job))):
+        job.write_sentinel()
+        output.before = fault
+        job.set_up()
+        output.before = do_nothing
+        if not fault.has_struck:
+            prepared.append(prepare(job))
+        job.publish(prepared.pop())
+        job.clean_up()
+        assert output.lines() == whole(1) and output.leftovers() == []
 
 
 # --- the registry ----------------------------------------------------------------------------------------------------
 
 
-def test_plugin_commits_real_job(tmp_path: Path, install: Install) -> None:
-    site, out = install(ledger="tests.contract.ledger:LedgerCommitter"), tmp_path / "out"
-    (tmp_path / "in.txt").write_text("a b a\n")
-    command = ["run", "examples/wordcount.py", tmp_path / "in.txt", "--output", out, "--set", "output.commit=ledger"]
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(site), str(ROOT), os.environ.get("PYTHONPATH", "")])}
-    done = subprocess.run(
-        [sys.executable, "-m", "jobrunner", *command], cwd=ROOT, env=env, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    assert committer_at(str(out)) is LedgerCommitter and open_output(out).manifest.commit == "ledger"
-    assert sorted(Output("ledger", str(out)).lines() or ()) == ["a\t2", "b\t1"]
-    assert sorted(os.listdir(out)) == ["_SUCCESS", "_data", "_ledger"] and not os.listdir(out / "_ledger")
-
-
-def test_unknown_committer_error_lists_installed_ones() -> None:
-    message = "found 'delta', allowed: .* directory, rename, multipart, move, manifest"
-    with pytest.raises(SpecError, match=message):
+def test_unknown_committer_error_lists_known_ones() -> None:
+    with pytest.raises(SpecError, match="found 'delta', allowed: auto, directory, rename, multipart, move, manifest"):
         choose_committer("/out", "delta")
-    plan = make_plan(1, "/out", commit="delta")
-    with pytest.raises(SpecError, match=message):  # On a worker that lacks the plugin.
-        committer_for(msgspec.msgpack.decode(msgspec.msgpack.encode(plan), type=type(plan)))
 
 
 def test_preferred_committer_applies_only_to_urls_it_supports() -> None:
     assert choose_committer("/out", "manifest") is DirectoryCommitter
     assert choose_committer("hdfs://host/out", "manifest") is committer_named("manifest")
     assert choose_committer("hdfs://host/out") is committer_named("rename")
-
-
-def test_broken_plugin_fails_only_when_used(install: Install, tmp_path: Path) -> None:
-    install(missing="no_such_module:Committer", wrong="pathlib:Path", twice="a:A", directory="pathlib:Path")
-    install(twice="b:B")
-    for name, words in (("missing", "cannot load no_such_module"), ("wrong", "not a subclass"), ("twice", "a:A.*b:B")):
-        with pytest.raises(SpecError, match=words):
-            committer_named(name)
-    assert committer_at(str(tmp_path)) is committer_named("directory") is DirectoryCommitter

@@ -59,7 +59,7 @@ class Actor:
 
     def _run(self) -> None:
         try:
-            self.result = self._body(SteppedDisk(self))
+            self.result = self._body(SteppedDisk(self.pass_gate))
         except BaseException as error:
             self.error = error
         self.is_done = True
@@ -72,49 +72,49 @@ class Actor:
 class SteppedDisk(PosixDisk):
     """The real disk with a gate before each operation. Syncs are skipped, since power never fails here."""
 
-    def __init__(self, actor: Actor) -> None:
-        self._actor = actor
+    def __init__(self, gate: Callable[[str], None]) -> None:
+        self.gate = gate
 
     def mkdir(self, path: str) -> None:
-        self._actor.pass_gate(f"mkdir {path}")
+        self.gate(f"mkdir {path}")
         super().mkdir(path)
 
     def rename(self, source: str, target: str) -> None:
-        self._actor.pass_gate(f"rename {source} {target}")
+        self.gate(f"rename {source} {target}")
         super().rename(source, target)
 
     def write_new(self, path: str, data: bytes) -> None:
-        self._actor.pass_gate(f"write_new {path}")
+        self.gate(f"write_new {path}")
         with open(path, "xb") as file:
             file.write(data)
 
     def open_new(self, path: str) -> SinkLike:
-        self._actor.pass_gate(f"open_new {path}")
+        self.gate(f"open_new {path}")
         return super().open_new(path)
 
     def read(self, path: str) -> bytes:
-        self._actor.pass_gate(f"read {path}")
+        self.gate(f"read {path}")
         return super().read(path)
 
     def list_two(self, path: str) -> list[str]:
-        self._actor.pass_gate(f"list {path}")
+        self.gate(f"list {path}")
         return super().list_two(path)
 
     def list(self, path: str) -> list[str]:
-        self._actor.pass_gate(f"list {path}")
+        self.gate(f"list {path}")
         return super().list(path)
 
     def stat(self, path: str) -> os.stat_result | None:
-        self._actor.pass_gate(f"stat {path}")
+        self.gate(f"stat {path}")
         return super().stat(path)
 
     def sync_directory(self, path: str) -> None:
-        self._actor.pass_gate(f"sync_directory {path}")
+        self.gate(f"sync_directory {path}")
 
     def remove_tree(self, path: str) -> None:
         """Remove one entry per operation, deepest first like rmtree, until nothing is left."""
         for _ in range(1000):
-            self._actor.pass_gate(f"remove_tree {path}")
+            self.gate(f"remove_tree {path}")
             if not os.path.lexists(path):
                 return
             deepest = path

@@ -70,9 +70,15 @@ def text_of(commit: AnyCommit, partition: int, attempt: int, token: int) -> str:
     return f"{commit.paths.job}\t{partition}-{attempt}-{token}\n"
 
 
-def prepare(commit: AnyCommit, parts: int = 2) -> Winners:
-    """Run the setup and all attempts of a job, stopping before CommitJob."""
+def set_up(commit: AnyCommit) -> None:
+    """Write the sentinel, as the submitter does, and run the setup."""
+    commit.write_sentinel()
     commit.set_up()
+
+
+def prepare(commit: AnyCommit, parts: int = 2) -> Winners:
+    """Submit a job, and run its setup and all its attempts, stopping before CommitJob."""
+    set_up(commit)
     return Winners([run_attempt(commit, partition) for partition in range(parts)], {"lines": 7})
 
 
@@ -84,6 +90,7 @@ def run_job(commit: AnyCommit, parts: int = 2) -> None:
 
 def run_job_with_failpoint(commit: AnyCommit) -> None:
     """Run a two-part job in which an armed failpoint may abort any step once; a new attempt then repeats the step."""
+    commit.write_sentinel()
     with contextlib.suppress(StorageFailed):
         commit.set_up()
     commit.set_up()

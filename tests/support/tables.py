@@ -56,7 +56,7 @@ class Lake:
         job, sources = job_id_from_number(number or self._jobs), ((self.name, self.format()),) if reads else ()
         request = OutputRequest(self.name, "error", (), job, self.format(mode=mode, **options), sources)
         target = committer_named("table").validate(request)
-        output = OutputPlan(target.url, "error", describe_format(target.format), ".parquet", "table", has_sentinel=True)
+        output = OutputPlan(target.url, "error", describe_format(target.format), ".parquet", "table")
         write = TableWrite(CommitPlan(job, output, [], OutputSection(publish_attempts_max=3, retry_ms=10)))
         write.committer.write_sentinel()
         return write

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.commit.directory.paths import hidden_name
+from jobrunner.commit.registry import committer_for
 from jobrunner.errors import SessionEnded, Unavailable
 from jobrunner.formats.textual.text import Text
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
@@ -141,6 +142,7 @@ class FakeJob:
             brings_files=brings_files,
         )
         self.encoded = encode_plan(self.plan)
+        committer_for(self.plan).write_sentinel()
 
     def start(self, token: int, kind: TaskKind, partition: int = 0, *, attempt: int = 0, version: int = 0) -> Start:
         stage = StageName(kind.value)

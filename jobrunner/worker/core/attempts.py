@@ -447,6 +447,10 @@ class Attempts:
         """Return the jobs that have an attempt on this worker."""
         return {attempt.start.attempt.job for attempt in self._attempts.values()}
 
+    def is_killing(self, job: JobId) -> bool:
+        """Return whether a slot that last worked for this job has been told to exit, and may still be running."""
+        return any(slot.is_dying and slot.job == job for slot in self._slots.values())
+
     def plans_to_run(self) -> set[Hash]:
         """Return the plans of unfinished attempts that run user code."""
         some = (one for one in self._attempts.values() if one.phase is not Phase.ENDED)
@@ -530,7 +534,10 @@ class Attempts:
                 actions += self._withdraw(token, "the job has ended")
                 if attempt.slot in self._slots and token in self._slots[attempt.slot].queue:
                     self._slots[attempt.slot].remove(token)
-                self._drop(token)  # Its verdict no longer matters.
+                if token in self._attempts and attempt.start.kind in (TaskKind.SETUP, TaskKind.PUBLISH):
+                    # It may have written after the cleanup, and its verdict would arrive too late to say so.
+                    actions.append(DeleteFiles(attempt.start))
+                self._drop(token)
         self._prefetch.keep_only(self.jobs())
         return [*actions, ForgetJob(item.job, item.is_resumable)]
 

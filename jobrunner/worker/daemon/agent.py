@@ -79,6 +79,7 @@ logger = logging.getLogger(__name__)
 _TICK_S = 0.1
 _COMMIT_TIMEOUT_S = 600.0  # Minimum for commit tasks, since attempt.timeout_ms is meant for user code.
 _RETRY_S = 0.5  # Delay between artifact fetch retries.
+_EXIT_WAIT_S = 30.0  # A killed slot takes longer to exit only if it is stuck on a dead mount.
 _REFUSALS_MAX = 60  # Maximum rejected fetches. Unavailable is not counted: without masters the session expires anyway.
 _EARLY_MAX = 64  # Instructions buffered for a session that is about to start. The leader resends dropped ones.
 _LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code of the job runs after these.
@@ -612,7 +613,14 @@ class Agent:
             return
         # These tasks may still write to the staging directory. A local publish cannot once that is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
-            self._spawn(self._session.clean_up_late(plan))
+            self._spawn(self._clean_up_late(plan))
+
+    async def _clean_up_late(self, plan: JobPlan) -> None:
+        """Repeat a job's cleanup. A slot is killed asynchronously, and can write until it has exited."""
+        deadline = time.monotonic() + _EXIT_WAIT_S
+        while self._core.is_killing(plan.job) and time.monotonic() < deadline:
+            await asyncio.sleep(0.01)
+        await self._session.clean_up_late(plan)
 
     def _forget(self, job: JobId, *, is_resumable: bool = True) -> None:
         self._pool.forget(job)

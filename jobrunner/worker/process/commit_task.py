@@ -47,7 +47,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
             outcome = committer.retract()
         else:
             assert start.kind is TaskKind.CLEANUP, start.kind
-            if not committer.clean_up() and plan.output.has_sentinel:
+            if not committer.clean_up():
                 committer.prove_access()
     except CommitRefused as error:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
@@ -114,7 +114,7 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
         for number, path in enumerate(plan.input_paths, 1)
         if wanted >> number & 1
     ]
-    if wanted >> OUTPUT_PATH & 1 and _can_prove(start, plan):
+    if wanted >> OUTPUT_PATH & 1:
         checks.append(_output_check(plan, thorough=False))
     return _run_checks(checks, plan)
 
@@ -137,21 +137,16 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
         writes = spec.final
     else:
         writes = start.kind is not TaskKind.MERGE
-    if writes and _can_prove(start, plan):
+    if writes:
         checks.append(_output_check(plan, thorough=True))
     return _run_checks(checks, plan)
-
-
-def _can_prove(start: Start, plan: JobPlan) -> bool:
-    """Return whether output access is verifiable. Without a sentinel, this needs the staging directory to exist."""
-    return plan.output.has_sentinel or start.kind not in (TaskKind.SETUP, TaskKind.CLEANUP)
 
 
 def _output_check(plan: JobPlan, *, thorough: bool) -> _Check:
     def check() -> None:
         committer = committer_for(plan)
         committer.prove_access()
-        if not plan.output.is_on_overlay and plan.output.has_sentinel and is_on_overlay(plan.output.url):
+        if not plan.output.is_on_overlay and is_on_overlay(plan.output.url):
             raise StageGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
         committer.check_writable(thorough=thorough)
 

@@ -127,6 +127,7 @@ def test_all_commit_failpoints_are_covered() -> None:
 def test_crash_in_setup_or_attempt_loses_only_that_attempt(output: Path, name: str, crash: Crash) -> None:
     """Leftover files must neither block the next attempt nor be published."""
     commit = make_commit(output)
+    commit.write_sentinel()
 
     def steps() -> None:
         commit.set_up()

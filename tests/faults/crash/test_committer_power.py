@@ -8,7 +8,7 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.protocol.worker import Winner, Winners
 from tests.support.commit_disk import CommitDisk, PowerCut
-from tests.support.commit_fixtures import make_commit, run_attempt
+from tests.support.commit_fixtures import make_commit, run_attempt, set_up
 
 OUTPUT = "/new/deep/out"  # None of its parent directories exist.
 FILES = {"_SUCCESS", "_bad_records", "part-00000.txt", "part-00001.txt"}
@@ -31,7 +31,7 @@ class Cluster:
     def run_to_end(self) -> None:
         """Run the job to completion from its last reported step."""
         if not self.is_set_up:
-            self.commit.set_up()
+            set_up(self.commit)
             self.is_set_up = True
         while len(self.winners) < 2:
             self.attempts += 1

@@ -34,7 +34,7 @@ from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
-from tests.support.commit_fixtures import make_commit
+from tests.support.commit_fixtures import make_commit, set_up
 from tests.support.format_io import record_lists
 
 NOON = dt.datetime(2020, 1, 2, 12, 0, 0, 6)
@@ -64,7 +64,7 @@ def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
     """Commit a (value, value) pair per value as a cluster would, rewriting parts until they share one schema."""
     plan, schema, before = OutputPlan("", "error", shape, shape.extension), "", None
     commit = make_commit(directory)
-    commit.set_up()
+    set_up(commit)
     winners: list[Winner] = []
     tokens = itertools.count(1)
     while schema != before:

@@ -82,7 +82,7 @@ class FakeStore:
         return self._do("delete_version", path, action)  # type: ignore[no-any-return]
 
     def list_files(self, prefix: str) -> list[str]:
-        return self._do("paths", prefix, lambda: sorted(p for p in self.objects if p.startswith(f"{prefix}/")))  # type: ignore[no-any-return]
+        return self._do("paths", prefix, lambda: sorted(p for p in list(self.objects) if p.startswith(f"{prefix}/")))  # type: ignore[no-any-return]
 
     def uploads(self, prefix: str) -> list[Staged]:
         return [Staged(t, u) for u, (t, _, _) in self.pending.items() if t.startswith(f"{prefix}/")]

@@ -8,7 +8,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
@@ -16,7 +15,6 @@ from jobrunner.commit.directory.disk import Disk
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import CommitPlan
 from jobrunner.storage.object_store import Kind, Staged
 from tests.support.commit_disk import CommitDisk
 from tests.support.commit_fixtures import (
@@ -33,22 +31,13 @@ from tests.support.stores.fakes import FakeStore
 from tests.support.stores.jobs import OUTPUT, expected, files, seen_by_readers
 
 
-def plan_of(number: int, url: str, commit: str = "directory") -> CommitPlan:
-    plan = make_plan(number, url, "replace", commit)
-    return msgspec.structs.replace(plan, output=msgspec.structs.replace(plan.output, has_sentinel=True))
-
-
 def committer(output: Path | str, number: int, disk: Disk | None = None) -> DirectoryCommitter:
-    return DirectoryCommitter(plan_of(number, str(output)), disk=disk, sleep=no_sleep)
+    return DirectoryCommitter(make_plan(number, str(output), "replace"), disk=disk, sleep=no_sleep)
 
 
 def store_committer(store: FakeStore, number: int, kind: str | None = None) -> ObjectStoreCommitter:
-    return ObjectStoreCommitter(plan_of(number, f"s3://{OUTPUT}", kind or store.kind), store=store, sleep=no_sleep)
-
-
-def submitted(commit: Any) -> Any:
-    commit.write_sentinel()
-    return commit
+    plan = make_plan(number, f"s3://{OUTPUT}", "replace", kind or store.kind)
+    return ObjectStoreCommitter(plan, store=store, sleep=no_sleep)
 
 
 class Killed(BaseException):
@@ -79,8 +68,8 @@ def replacement(*, is_published: bool) -> tuple[CommitDisk, Winners]:
     """Return a disk on which the publisher of job 2 died, before or after its last rename."""
     disk = CommitDisk()
     disk.mkdir("/mnt")
-    run_job(submitted(committer("/mnt/out", 1, disk)))
-    winners = prepare(submitted(committer("/mnt/out", 2, disk)))
+    run_job(committer("/mnt/out", 1, disk))
+    winners = prepare(committer("/mnt/out", 2, disk))
     with contextlib.suppress(Killed):
         committer("/mnt/out", 2, Mount(disk, killed_at="" if is_published else "/mnt/out")).publish(winners)
     return disk, winners
@@ -128,7 +117,7 @@ def test_host_without_mount_reports_no_outcome(is_published: bool) -> None:
 
 def test_deleted_staging_directory_is_refusal_if_sentinel_is_visible() -> None:
     disk = CommitDisk()
-    commit = submitted(committer("/out", 1, disk))
+    commit = committer("/out", 1, disk)
     winners = prepare(commit)
     disk.remove_tree(commit.paths.staging)
     with pytest.raises(CommitRefused, match=r"the staging directory .* was deleted"):
@@ -139,9 +128,9 @@ def test_deleted_staging_directory_is_refusal_if_sentinel_is_visible() -> None:
 
 def test_cleanup_without_retraction_restores_old_output(tmp_path: Path) -> None:
     output = tmp_path / "out"
-    run_job(submitted(committer(output, 1)))
+    run_job(committer(output, 1))
     old = contents(output)
-    winners = prepare(submitted(committer(output, 2)))
+    winners = prepare(committer(output, 2))
     read_only = FaultyDisk(lambda name, path: OSError(errno.EROFS, "") if path == str(output) else None)
     with pytest.raises(CommitRefused):
         committer(output, 2, read_only).publish(winners)
@@ -154,14 +143,16 @@ def test_cleanup_without_retraction_restores_old_output(tmp_path: Path) -> None:
 
 def test_sentinel_creates_no_parents_and_is_deleted_after_job(tmp_path: Path) -> None:
     """A parent that the submitter creates might not be writable for the workers' user."""
-    commit = submitted(committer(tmp_path / "a" / "b" / "out", 1))
+    commit = committer(tmp_path / "a" / "b" / "out", 1)
+    commit.write_sentinel()
     assert os.listdir(tmp_path) == [f".out.jr-{commit.paths.job}-check"]
     run_job(commit)
     assert os.listdir(tmp_path) == ["a"] and os.listdir(tmp_path / "a" / "b") == ["out"]
 
 
 def test_gc_deletes_sentinel_of_job_that_never_started(tmp_path: Path) -> None:
-    commit = submitted(committer(tmp_path / "out", 1))
+    commit = committer(tmp_path / "out", 1)
+    commit.write_sentinel()
     location = open_location(str(tmp_path / "out"))
     (leftover,) = location.leftovers()
     assert (leftover.job, leftover.is_decided) == (commit.paths.job, False)
@@ -172,7 +163,7 @@ def test_gc_deletes_sentinel_of_job_that_never_started(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", ["multipart", "move", "manifest"])
 def test_worker_with_different_store_at_url_reports_no_outcome(kind: Kind) -> None:
     store, other = FakeStore(kind), FakeStore(kind)
-    winners = prepare(submitted(store_committer(store, 1)))
+    winners = prepare(store_committer(store, 1))
     blind = store_committer(other, 1)
     for step in (blind.set_up, lambda: blind.publish(winners), blind.retract):
         with pytest.raises(StageGone, match="not in the store that the submitter saw"):
@@ -196,8 +187,8 @@ class FailingReleases(FakeStore):
 def test_partial_replacement_is_rolled_forward(kind: Kind) -> None:
     """Rolling back would leave neither the old nor the new output."""
     store = FailingReleases(kind)
-    run_job(submitted(store_committer(store, 1)))
-    commit = submitted(store_committer(store, 2))
+    run_job(store_committer(store, 1))
+    commit = store_committer(store, 2)
     winners = prepare(commit)
     store.is_down = True
     with pytest.raises(CommitRefused, match="Slow Down"):

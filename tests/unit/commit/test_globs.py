@@ -35,6 +35,7 @@ from tests.support.commit_fixtures import (
     prepare,
     run_attempt,
     run_job,
+    set_up,
 )
 from tests.support.format_io import record_lists
 from tests.support.stores import jobs
@@ -61,7 +62,7 @@ def strays(lake: Path) -> list[str]:
 
 
 def with_bad_records(commit: DirectoryCommitter | ObjectStoreCommitter) -> Winners:
-    commit.set_up()
+    set_up(commit)
     run_attempt(commit, 0, attempt=1, token=7)  # A losing attempt.
     return Winners([run_attempt(commit, partition, bad="{}\n") for partition in range(2)], {})
 
@@ -168,7 +169,7 @@ def test_kept_parts_are_read_without_their_extension(extension: str) -> None:
     url = "memory:///globs/out"
     commit = ObjectStoreCommitter(make_plan(1, url, commit="manifest", can_withdraw=False))
     try:
-        commit.set_up()
+        set_up(commit)
         with commit.open_attempt(0, 0, 1) as attempt:
             file: Any = attempt.create(part_name(0, extension))
             with writing(OutputPlan("", "error", Text(), extension), file) as writer:

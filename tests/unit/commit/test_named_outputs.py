@@ -29,7 +29,7 @@ PARTITIONS = ("main/k=a.b/part-00000.txt", "main/k=a_b/part-00000.txt", "a/k=~/n
 
 
 def stage_files(commit: OutputCommitter, names: tuple[str, ...] = FILES) -> Winners:
-    commit.set_up()
+    commit_fixtures.set_up(commit)
     with commit.open_attempt(0, 0, 7) as files:
         for name in names:
             files.create(name, name.partition("/")[0]).write(f"{name}\n".encode(), 1)

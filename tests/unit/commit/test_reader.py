@@ -27,7 +27,7 @@ from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import OutputPlan
 from jobrunner.storage.urls import canonical_url, shown_url
 from tests.support.commit_fixtures import make_commit as make_directory_commit
-from tests.support.commit_fixtures import make_plan, open_location, prepare, run_job
+from tests.support.commit_fixtures import make_plan, open_location, prepare, run_job, set_up
 
 URL = "memory://reader/out"
 
@@ -144,7 +144,7 @@ def test_manifest_with_missing_files_is_rejected_on_open(store: None) -> None:
 def test_empty_output_yields_no_records(tmp_path: Path) -> None:
     """A job with no partitions writes only a manifest."""
     commit = make_directory_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     commit.publish(Winners([], {}))
     output = open_output(str(tmp_path / "out"))
     assert list(output) == [] and output.arrow().to_table().column_names == ["key", "value"]
@@ -157,7 +157,7 @@ def test_empty_output_yields_no_records(tmp_path: Path) -> None:
 def test_empty_and_differently_typed_parts_form_one_dataset(tmp_path: Path, shape: Any, packed: str) -> None:
     """With few keys, the first part is often empty. "007" must not become 7, and no row may become a header."""
     commit = make_directory_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     plan = OutputPlan("", "error", shape, shape.extension + packed)
     winners = []
     for partition, pairs in enumerate([[], [("007", 1), ("7", 2)], [], [("a", 0.5)]]):

@@ -127,7 +127,6 @@ def test_job_that_died_in_its_cleanup_needs_no_record(
 ) -> None:
     run_job(make_commit(output, 1))
     commit = make_commit(output, 2, if_exists="replace")
-    commit.write_sentinel()
     commit.publish(prepare(commit))
     new = contents(output)
     arm(f"{point}=error")
@@ -159,8 +158,7 @@ def test_directories_of_a_stale_setup_are_deleted_once_the_sentinel_is_gone(outp
     commit.set_up()
     clean_up_leftovers(str(output), NEXT, Settings())
     assert sorted(os.listdir(commit.paths.staging)) == ["attempts", "commit", "tmp"]
-    commit.clean_up()
-    commit.set_up()
+    commit.delete_sentinel()
     clean_up_leftovers(str(output), NEXT, Settings())
     assert beside(output) == []
 

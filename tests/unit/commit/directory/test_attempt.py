@@ -12,7 +12,7 @@ from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, p
 from jobrunner.errors import Refused, SpecError, StageGone
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.values import OutputFile
-from tests.support.commit_fixtures import make_commit, run_attempt
+from tests.support.commit_fixtures import make_commit, run_attempt, set_up
 
 JOB = job_id_from_number(7)
 
@@ -48,7 +48,7 @@ def test_staging_directory_is_distinguished_from_other_hidden_names() -> None:
 def test_sealed_files_report_size_records_and_checksum(tmp_path: Path) -> None:
     """The manifest is built from these values without rereading the files."""
     commit = make_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     chunks = [b"a\n", b"", b"x" * (1 << 20) + b"\n", bytearray(b"b\nc\n"), memoryview(b"d\n"), b"y" * 999_999 + b"\n"]
     with commit.open_attempt(0, 2, 5) as attempt:
         writer = attempt.create("part-00000.txt")
@@ -69,7 +69,7 @@ def test_sealed_files_report_size_records_and_checksum(tmp_path: Path) -> None:
 def test_attempt_never_runs_twice_in_same_directory(tmp_path: Path) -> None:
     """The first run may be paused with its files still open."""
     commit = make_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     run_attempt(commit, 0, token=5)
     with pytest.raises(Refused, match="has run before"):
         commit.open_attempt(0, 0, 5)
@@ -78,7 +78,7 @@ def test_attempt_never_runs_twice_in_same_directory(tmp_path: Path) -> None:
 def test_file_is_created_only_once(tmp_path: Path) -> None:
     """Reopening it for writing could truncate a sealed file."""
     commit = make_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     with commit.open_attempt(0, 0, 5) as attempt:
         attempt.create("part-00000.txt")
         with pytest.raises(FileExistsError):
@@ -88,7 +88,7 @@ def test_file_is_created_only_once(tmp_path: Path) -> None:
 def test_failed_attempt_leaves_no_files(tmp_path: Path) -> None:
     """Failed attempts must not fill the disk while the job is running."""
     commit = make_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
 
     def fail() -> None:
         with commit.open_attempt(0, 0, 5) as attempt:
@@ -107,7 +107,7 @@ def test_failed_attempt_leaves_no_files(tmp_path: Path) -> None:
 def test_attempt_of_finished_job_raises_stage_gone(tmp_path: Path, moment: str) -> None:
     """This must not count as a task failure."""
     commit = make_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     attempt = commit.open_attempt(0, 0, 5)
     if moment == "create":
         commit.clean_up()

@@ -15,7 +15,7 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import IfExists
-from tests.support.commit_fixtures import beside, contents, make_commit, no_sleep, prepare, run_attempt, run_job
+from tests.support.commit_fixtures import beside, contents, make_commit, no_sleep, prepare, run_attempt, run_job, set_up
 
 
 def refused(url: Path | str, *inputs: Path | str, if_exists: str = "error") -> str:
@@ -62,7 +62,7 @@ def test_output_with_foreign_files_is_not_replaced(tmp_path: Path) -> None:
 def test_output_with_user_files_in_bad_records_is_not_replaced(tmp_path: Path) -> None:
     """Users are likely to save corrected records there."""
     commit = make_commit(tmp_path / "out")
-    commit.set_up()
+    set_up(commit)
     commit.publish(Winners([run_attempt(commit, 0, bad="{}\n")], {}))
     commit.clean_up()
     check_output(str(tmp_path / "out"), "replace")
@@ -148,7 +148,8 @@ def test_recover_keeps_undecided_staging_directory(tmp_path: Path) -> None:
     prepare(commit)
     found = recover(str(tmp_path / "out"), retry=RETRY)
     assert [one.outcome for one in found] == [RecoveryOutcome.UNDECIDED]
-    assert beside(tmp_path / "out") == [os.path.basename(commit.paths.staging)]
+    staging = os.path.basename(commit.paths.staging)
+    assert beside(tmp_path / "out") == [staging, f"{staging}-check"]
     assert recover(commit.paths.trash, retry=RETRY)[0].outcome is RecoveryOutcome.UNDECIDED
 
 

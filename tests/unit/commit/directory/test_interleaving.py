@@ -8,6 +8,7 @@ import errno
 import os
 import shutil
 import tempfile
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -49,12 +50,12 @@ def output_of(number: int) -> dict[str, str]:
 class Disk(SteppedDisk):
     """A disk that can temporarily reject renames at the output path, as after a read-only remount."""
 
-    def __init__(self, actor: Actor, world: "World") -> None:
-        super().__init__(actor)
+    def __init__(self, gate: Callable[[str], None], world: "World") -> None:
+        super().__init__(gate)
         self._world = world
 
     def rename(self, source: str, target: str) -> None:
-        self._actor.pass_gate(f"rename {source} {target}")
+        self.gate(f"rename {source} {target}")
         if self._world.is_broken and target == str(self._world.output):
             raise OSError(errno.EROFS, "")
         os.rename(source, target)
@@ -87,7 +88,7 @@ class Job:
             TaskKind.CLEANUP: lambda commit: commit.clean_up(),
         }
         body = bodies[kind]
-        actor = Actor(f"{kind} of {self.number}", lambda disk: body(self.commit(Disk(disk._actor, self.world))))
+        actor = Actor(f"{kind} of {self.number}", lambda disk: body(self.commit(Disk(disk.gate, self.world))))
         self.actors.append((kind, actor))
 
     def collect(self) -> None:
@@ -127,6 +128,7 @@ class World:
         self.job = Job(self, 2, if_exists)
         self.jobs = [self.job]
         self.newest = 1  # The newest job whose output has been observed.
+        self.job.commit().write_sentinel()
         for _ in range(2):
             self.job.start(TaskKind.SETUP)
 

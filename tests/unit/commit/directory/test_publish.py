@@ -1,25 +1,21 @@
-"""Publication, retraction and cleanup by one process at a time, including each kind of refusal."""
+"""Refusals and errors of a commit to a directory. tests/contract/test_committers.py has the common properties."""
 
 import errno
-import itertools
 import os
 from pathlib import Path
 
 import pytest
 
-from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, CorruptData, StageGone, StorageFailed
-from jobrunner.protocol.worker import Winners
 from tests.support.commit_fixtures import (
     FaultyDisk,
     beside,
     contents,
     make_commit,
     prepare,
-    run_attempt,
     run_job,
-    text_of,
+    set_up,
 )
 
 
@@ -32,46 +28,6 @@ def job_of(directory: Path) -> str:
     return decode_manifest((directory / "_SUCCESS").read_bytes(), where="").job
 
 
-def test_publication_is_atomic(output: Path) -> None:
-    """A reader that sees _SUCCESS sees every listed part, and no staging files remain."""
-    commit = make_commit(output)
-    winners = prepare(commit, 3)
-    assert not output.exists()
-    commit.publish(winners)
-    commit.clean_up()
-    manifest = decode_manifest((output / "_SUCCESS").read_bytes(), where="")
-    assert [part.name for part in manifest.parts] == ["part-00000.txt", "part-00001.txt", "part-00002.txt"]
-    assert [(output / part.name).stat().st_size for part in manifest.parts] == [part.bytes for part in manifest.parts]
-    assert manifest.counters == {"lines": 7} and manifest.inputs[0].url == "/data/a.txt"
-    assert set(contents(output)) == {"_SUCCESS", *(part.name for part in manifest.parts)}
-    assert beside(output) == []
-
-
-def test_every_step_is_idempotent(output: Path) -> None:
-    """A step is reassigned whenever its response is lost."""
-    commit = make_commit(output)
-    winners = prepare(commit)
-    commit.set_up()
-    commit.publish(winners)
-    published = contents(output)
-    for step in (commit.set_up, lambda: commit.publish(winners), commit.clean_up, commit.clean_up):
-        step()
-        assert contents(output) == published
-    commit.publish(winners)
-    assert commit.retract() == "published"
-    assert contents(output) == published and beside(output) == []
-
-
-def test_files_of_losing_attempts_are_not_published(output: Path) -> None:
-    """A losing attempt may seal its files at any time, but only the winners in the log may be published."""
-    commit = make_commit(output)
-    commit.set_up()
-    run_attempt(commit, 0, attempt=0, token=5, text="loser\n")
-    winner = run_attempt(commit, 0, attempt=1, token=9, text="winner\n")
-    commit.publish(Winners([winner], {}))
-    assert contents(output)["part-00000.txt"] == "winner\n"
-
-
 def test_empty_directory_is_replaced_without_replace_option(output: Path) -> None:
     """Users often create the output directory in advance."""
     output.mkdir(parents=True)
@@ -79,19 +35,12 @@ def test_empty_directory_is_replaced_without_replace_option(output: Path) -> Non
     assert job_of(output).endswith("1")
 
 
-def test_replace_swaps_entire_output(output: Path) -> None:
-    """Old parts left among the new ones would be read as results."""
+def test_replacement_also_removes_files_added_by_hand(output: Path) -> None:
     run_job(make_commit(output), 3)
     (output / "notes.txt").write_text("by hand")
     run_job(make_commit(output, 2, if_exists="replace"), 2)
     assert set(contents(output)) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"}
     assert job_of(output).endswith("2") and beside(output) == []
-
-
-def test_job_without_partitions_writes_only_success(output: Path) -> None:
-    """A job with no input files must still finish."""
-    run_job(make_commit(output), 0)
-    assert set(contents(output)) == {"_SUCCESS"}
 
 
 def state_of(path: Path) -> tuple[int, ...]:
@@ -124,17 +73,6 @@ def test_foreign_output_is_refused_and_untouched(output: Path, foreign: str, if_
     commit.clean_up()
     assert state_of(output) == before
     assert [name for name in beside(output) if name != "elsewhere"] == []
-
-
-def test_existing_output_is_refused_without_replace(output: Path) -> None:
-    """Clusters do not share path locks, so the losing job fails and names the winner."""
-    commit = make_commit(output, 2)
-    winners = prepare(commit)
-    run_job(make_commit(output, 1))
-    with pytest.raises(CommitRefused, match=r"exists \(the output of j-0+1\)"):
-        commit.publish(winners)
-    assert commit.retract() == "withdrawn"
-    assert job_of(output).endswith("1")
 
 
 def test_retraction_restores_replaced_output(output: Path) -> None:
@@ -184,53 +122,6 @@ def test_retraction_after_successful_rename_reports_published(output: Path) -> N
     assert set(contents(output)) == {"_SUCCESS", "part-00000.txt", "part-00001.txt"}
 
 
-@pytest.mark.parametrize("number", [errno.ENOENT, errno.EEXIST, errno.ETIMEDOUT, errno.EIO])
-def test_rename_that_is_applied_but_answered_with_an_error(tmp_path: Path, number: int) -> None:
-    """NFS answers a rename that it was sent twice with one of the first two errors."""
-
-    class LostAnswer(PosixDisk):
-        def __init__(self, index: int) -> None:
-            self.remaining = index
-
-        def rename(self, source: str, target: str) -> None:
-            super().rename(source, target)
-            self.remaining -= 1
-            if self.remaining == -1:
-                raise OSError(number, os.strerror(number), source)
-
-    for index in itertools.count():
-        output = tmp_path / str(index) / "out"
-        run_job(make_commit(output, 1), 3)
-        old = contents(output)
-        winners = prepare(make_commit(output, 2, if_exists="replace"))
-        disk = LostAnswer(index)
-        commit = make_commit(output, 2, if_exists="replace", disk=disk)
-        outcome = "published"
-        try:
-            commit.publish(winners)
-        except CommitRefused:
-            outcome = commit.retract()
-        make_commit(output, 2).clean_up()
-        if outcome == "published":
-            assert contents(output)["part-00001.txt"] == text_of(commit, 1, 0, 101) and len(contents(output)) == 3
-        else:
-            assert contents(output) == old
-        assert beside(output) == []
-        if disk.remaining >= 0:
-            break
-    assert index > 5
-
-
-def test_publication_is_impossible_after_retraction(output: Path) -> None:
-    """Once FAILED is logged, a stale publisher must find nothing to rename."""
-    commit = make_commit(output)
-    winners = prepare(commit)
-    assert commit.retract() == "withdrawn"
-    with pytest.raises(CommitRefused, match=r"nothing was published: the staging directory .* was deleted"):
-        commit.publish(winners)
-    assert not output.exists()
-
-
 def test_output_removed_before_report_is_refused_immediately(output: Path) -> None:
     """If the publisher died after its rename and the user deleted the output, COMMITTED would be wrong."""
     commit = make_commit(output)
@@ -275,16 +166,6 @@ def test_permission_error_is_refused_immediately(output: Path, number: int) -> N
     assert pauses == []
 
 
-def test_missing_winner_file_is_corruption_and_not_rerun(output: Path) -> None:
-    """The file was synced and sealed, so its absence means data loss."""
-    commit = make_commit(output)
-    winners = prepare(commit)
-    os.unlink(os.path.join(commit.paths.attempt(partition=1, attempt=0, token=101), "_part-00001_txt.jr"))
-    with pytest.raises(CorruptData, match="attempt 0 of partition 1"):
-        commit.publish(winners)
-    assert not output.exists()
-
-
 def test_winner_file_with_wrong_size_is_corruption(output: Path) -> None:
     """_SUCCESS would list bytes that do not exist."""
     commit = make_commit(output)
@@ -295,11 +176,17 @@ def test_winner_file_with_wrong_size_is_corruption(output: Path) -> None:
         commit.publish(winners)
 
 
-def test_setup_is_refused_if_parent_is_a_file(tmp_path: Path) -> None:
-    """The job fails before any user code runs."""
-    (tmp_path / "file").write_text("")
-    with pytest.raises(CommitRefused, match=r"Not a directory|File exists"):
-        make_commit(tmp_path / "file" / "out").set_up()
+@pytest.mark.parametrize("obstacle", ["file", "dangling link"])
+def test_setup_fails_if_parent_cannot_be_created(output: Path, obstacle: str) -> None:
+    """The job fails before any user code runs. A file there already fails the search for the sentinel."""
+    commit = make_commit(output)
+    commit.write_sentinel()
+    if obstacle == "file":
+        output.parent.write_text("")
+    else:
+        output.parent.symlink_to("nowhere")
+    with pytest.raises((CommitRefused, NotADirectoryError), match=r"Not a directory|File exists"):
+        commit.set_up()
 
 
 def test_setup_is_refused_if_rename_replaces_nonempty_directory(output: Path) -> None:
@@ -312,13 +199,13 @@ def test_setup_is_refused_if_rename_replaces_nonempty_directory(output: Path) ->
             super().rename(source, target)
 
     with pytest.raises(CommitRefused, match="replaces a directory that is not empty"):
-        make_commit(output, disk=ReplacingDisk(lambda name, path: None)).set_up()
+        set_up(make_commit(output, disk=ReplacingDisk(lambda name, path: None)))
 
 
 def test_attempt_after_cleanup_creates_nothing(output: Path) -> None:
     """`makedirs` in a stale attempt would leak directories next to the user's output."""
     commit = make_commit(output)
-    commit.set_up()
+    set_up(commit)
     commit.clean_up()
     with pytest.raises(StageGone, match=r"staging directory .* is gone: it was deleted, the job has finished"):
         commit.open_attempt(0, 0, 1)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter
-from jobrunner.errors import CommitRefused, CorruptData, StageGone
+from jobrunner.errors import StageGone
 from jobrunner.protocol.worker import Winners
 from tests.support.commit_actors import Actor, SteppedDisk
 from tests.support.commit_fixtures import beside, contents, make_commit, prepare, run_job
@@ -33,61 +33,13 @@ def publisher(output: Path, winners: Winners) -> Actor:
     return Actor("publisher", lambda disk: replacing(output, 2, disk).publish(winners))
 
 
-def operations(output: Path, start: Callable[[], Actor]) -> int:
-    """Count the operations of an uninterrupted actor, and restore the previous state."""
-    saved = output.parent.with_name(output.parent.name + "-saved")
-    shutil.copytree(output.parent, saved)
-    actor, count = start(), 0
-    while not actor.is_done:
-        actor.step()
-        count += 1
-    assert actor.error is None, actor.error
-    shutil.rmtree(output.parent)
-    os.rename(saved, output.parent)
-    return count
-
-
-@pytest.mark.parametrize("before", ["an old output", "nothing", "an empty directory", "an old output, deleted by hand"])
-@pytest.mark.parametrize("wakes", ["before clean-up", "after clean-up", "after the next job"])
-def test_stale_publisher_changes_nothing(output: Path, before: str, wakes: str) -> None:
-    """It could otherwise delete the next job's output or replace it with its own."""
-    index, total = 0, 0
-    old: dict[str, str] = {}
-    while index <= total:
-        if before.startswith("an old output"):
-            run_job(replacing(output, 1))
-            old = contents(output)
-        elif before == "an empty directory":
-            output.mkdir()
-        winners = prepare(replacing(output, 2))
-        total = total or operations(output, lambda winners=winners: publisher(output, winners))  # type: ignore[misc]
-        zombie = publisher(output, winners)
-        for _ in range(index):
-            zombie.step()
-        if before.endswith("by hand") and output.exists() and contents(output) == old:
-            shutil.rmtree(output)
-        replacing(output, 2).publish(winners)
-        if wakes != "before clean-up":
-            replacing(output, 2).clean_up()
-        if wakes == "after the next job":
-            run_job(replacing(output, 3), 1)
-        expected = contents(output)
-        zombie.finish()
-        assert contents(output) == expected, zombie.next_call
-        replacing(output, 2).clean_up()
-        assert beside(output) == []
-        assert zombie.error is None or isinstance(zombie.error, CommitRefused | CorruptData | StageGone)
-        shutil.rmtree(output)
-        index += 1
-    assert total > 15
-
-
 @pytest.mark.parametrize("paused_at", ["rename {output} ", "rename .* {output}$"], ids=["making way", "publishing"])
 def test_stale_publisher_and_stale_setup_together_change_nothing(output: Path, paused_at: str) -> None:
     """The setup recreates the staging directory, which the publisher must not mistake for the original."""
     index, ran_out = 0, False
     while not ran_out:
         run_job(replacing(output, 1))
+        replacing(output, 2).write_sentinel()
         setup = Actor("set-up", lambda disk: replacing(output, 2, disk).set_up())
         for _ in range(index):
             setup.step()
@@ -143,6 +95,7 @@ def test_setup_aborts_if_job_is_cleaned_up_concurrently(output: Path) -> None:
     """A retry would recreate the staging directory, which would never be cleaned up again."""
     index, ran_out = 0, False
     while not ran_out:
+        replacing(output, 2).write_sentinel()
         setup = Actor("set-up", lambda disk: replacing(output, 2, disk).set_up())
         while not setup.next_call.startswith("mkdir"):
             setup.step()

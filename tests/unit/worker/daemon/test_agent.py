@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
+from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.errors import SpecError
 from jobrunner.functions.context import counter, param, task
 from jobrunner.functions.reducers import Count, Each, Sum
@@ -20,6 +21,7 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
     CommitTaskDone,
+    Ended,
     Failed,
     Forget,
     LossKind,
@@ -737,5 +739,56 @@ def test_late_setup_leaves_no_staging_directory(
             stage = job.output.parent / f".{job.output.name}.jr-{job.id}"
             await until(lambda: cluster.master.asked_jobs, "a request for the job")
             await until(lambda: stage.exists() is stays, "cleanup of the staging directory")
+
+    asyncio.run(main())
+
+
+def test_late_setup_leaves_no_staging_directory_if_its_job_is_forgotten_first(
+    tmp_path: Path, fork_server: ForkServerHandle
+) -> None:
+    """The instruction to forget the job overtakes the verdict on its setup."""
+
+    async def main() -> None:
+        async with Cluster(tmp_path, fork_server) as cluster:
+            job = cluster.job(StepCode(words), ["a\n"], reducers=0)
+
+            def forget_first(report: Ended) -> Verdict:
+                cluster.master.instruct(Forget(job.id))
+                return Verdict.GONE
+
+            cluster.master.verdict = forget_first
+            cluster.master.cleaned_up = True
+            await cluster.master.do(job, TaskKind.SETUP)
+            await until(lambda: not Path(staging_paths(str(job.output), job.id).staging).exists(), "the cleanup")
+
+    asyncio.run(main())
+
+
+def test_setup_that_is_killed_late_leaves_no_staging_directory(
+    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The fork server is slow to kill the slot, which meanwhile creates the directory."""
+    kill_slot = pool.Pool.kill_slot
+
+    async def main() -> None:
+        async with Cluster(tmp_path, fork_server) as cluster:
+            job = cluster.job(StepCode(words), ["a\n"], reducers=0)
+            staging = Path(staging_paths(str(job.output), job.id).staging)
+            start = job.start(cluster.master.token(), TaskKind.SETUP)
+            killed = []
+
+            def kill_late(slots: pool.Pool, number: int) -> None:
+                staging.mkdir(exist_ok=True)
+                kill_slot(slots, number)
+                killed.append(number)
+
+            loop = asyncio.get_running_loop()
+            monkeypatch.setattr(pool.Pool, "kill_slot", lambda *slot: loop.call_later(0.3, kill_late, *slot))
+            # The slot never receives the attempt, so it seems to be paused in it.
+            monkeypatch.setattr(agent.Agent, "_run", lambda *_: cluster.master.instruct(Forget(job.id)))
+            cluster.master.cleaned_up = True
+            cluster.master.instruct(start)
+            await until(lambda: killed and not staging.exists(), "the cleanup")
+            monkeypatch.undo()
 
     asyncio.run(main())
