@@ -17,6 +17,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
+from jobrunner.commit.directory.paths import is_sentinel
 from jobrunner.errors import CommitRefused, StorageFailed
 from jobrunner.system.files import name_in_errors
 
@@ -155,9 +156,10 @@ class PosixDisk:
         make_parents(self, path, self.list_two)
 
     def list_two(self, path: str) -> list[str]:
-        """Return up to two entries of a directory, which may have millions."""
+        """Return up to two entries of a directory, which may have millions. Sentinels are skipped."""
         with os.scandir(path) as entries:
-            return [entry.name for entry in islice(entries, 2)]
+            names = (entry.name for entry in entries if not is_sentinel(entry.name))
+            return list(islice(names, 2))
 
     def rename(self, source: str, target: str) -> None:
         os.rename(source, target)
@@ -222,7 +224,8 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
     """Create `path` and any missing parents, syncing each new entry before creating its children.
 
     An existing directory that is empty, or contains only such a directory, may not be durable yet, because its creator
-    may sync it later or never. Such entries are synced too. `list_some` may stop after two names.
+    may sync it later or never. Such entries are synced too. `list_some` may stop after two names
+    that are not sentinels.
     """
     missing = []
     while disk.stat(path) is None:
@@ -238,8 +241,9 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
 
 
 def _holds_only(list_some: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
+    """Ignore sentinels, because a job's own is already in the nearest directory that exists."""
     try:
-        return list_some(path) == names
+        return [name for name in list_some(path) if not is_sentinel(name)] == names
     except PermissionError:
         return False
 

@@ -173,6 +173,11 @@ def directories_of(names: Iterable[str]) -> set[str]:
     return {name[:at] for name in names for at, character in enumerate(name) if character == "/"}
 
 
+def is_sentinel(name: str) -> bool:
+    """Return whether a directory entry is the sentinel of some job."""
+    return name.endswith("-check") and _STAGING_NAME.fullmatch(name) is not None
+
+
 def hidden_name(name: str) -> str:
     """Return a slash-free name for an output file that `*.parquet`, `*.csv*` and `part-*` do not match."""
     directory, _, file = name.rpartition("/")

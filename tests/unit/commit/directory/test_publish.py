@@ -185,7 +185,7 @@ def test_setup_fails_if_parent_cannot_be_created(output: Path, obstacle: str) ->
         output.parent.write_text("")
     else:
         output.parent.symlink_to("nowhere")
-    with pytest.raises((CommitRefused, NotADirectoryError), match=r"Not a directory|File exists"):
+    with pytest.raises((CommitRefused, NotADirectoryError), match=r"Not a directory|No such file"):
         commit.set_up()
 
 

@@ -718,8 +718,9 @@ def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, fork_server:
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             job = cluster.job(StepCode(words), ["a\n"], reducers=0)
-            job.output.parent.joinpath(f".{job.output.name}.jr-{job.id}").write_text("in the way")
-            report = await cluster.master.do(job, TaskKind.SETUP)
+            await cluster.master.do(job, TaskKind.SETUP)
+            job.output.write_text("in the way")
+            report = await cluster.master.do(job, TaskKind.PUBLISH)
             assert isinstance(report, CommitTaskDone) and report.outcome == "refused" and report.detail
 
     asyncio.run(main())
