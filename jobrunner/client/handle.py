@@ -27,12 +27,10 @@ from jobrunner.protocol.client import (
     PrioritizeJob,
     WaitJob,
     limit_note_of,
-    without_phases,
 )
 from jobrunner.protocol.secret_masking import HIDDEN
-from jobrunner.protocol.values import WARNING_PREFIX, parse_priority
+from jobrunner.protocol.values import parse_priority
 from jobrunner.spec.params import unread_warnings
-from jobrunner.spec.reuse_counters import reuse_lines
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import compression_of
 
@@ -79,7 +77,7 @@ class JobResult:
     @property
     def counters(self) -> dict[str, int]:
         """The job's final counter values, by name."""
-        return without_phases(self.status.counters)
+        return dict(self.status.counters)
 
     def results(self) -> Iterator[str]:
         """Yield the output lines in part order, without line terminators.
@@ -213,7 +211,7 @@ class JobHandle:
 
     def counters(self) -> dict[str, int]:
         """Return the job's current counter values by name, excluding failed and lost attempts."""
-        return without_phases(self.status().counters)
+        return self.status().counters
 
     def results(self) -> Iterator[str]:
         """Yield the output lines in part order, without line terminators.
@@ -289,10 +287,9 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
 
 def job_warnings(status: JobStatus) -> Iterator[str]:
     """Yield the warnings about a successful job's parameters, and those of its tasks."""
-    yield from unread_warnings(status.counters)
-    for name in status.counters:
-        if name.startswith(WARNING_PREFIX):
-            yield f"on a worker: {name.removeprefix(WARNING_PREFIX)}"
+    yield from unread_warnings(status.notes.params_read, status.notes.params_unset)
+    for warning in status.notes.warnings:
+        yield f"on a worker: {warning}"
 
 
 def add_resume_note(error: BaseException, command: str = "") -> None:
@@ -320,7 +317,12 @@ def _resume_note(command: str) -> str:
 
 def reuse_report(status: JobStatus) -> Iterator[str]:
     """Yield lines about the finished work that a job has reused or rejected."""
-    return reuse_lines(status.counters, [(stage.name, stage.tasks) for stage in status.stages])
+    reused = [f"{stage.reused} of {stage.tasks} in {stage.name}" for stage in status.stages if stage.reused]
+    if reused:
+        yield f"reused finished tasks: {', '.join(reused)}"
+    for stage in status.stages:
+        for reason, count in stage.reruns.items():
+            yield f"{stage.name}: {count} of the finished tasks ran again, because {reason}"
 
 
 class WorkerTraceback(Exception):

@@ -27,8 +27,7 @@ from jobrunner.dataset.keys import Key, KeyReader, as_row
 from jobrunner.dataset.operators import Operator
 from jobrunner.errors import Fatal
 from jobrunner.formats.lazy import object_reuse
-from jobrunner.functions.context import Counter, refute, suspect, task
-from jobrunner.protocol.values import WARNING_PREFIX
+from jobrunner.functions.context import refute, suspect, task
 
 How = Literal["inner", "left", "outer"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
@@ -262,8 +261,7 @@ class _Merger:
     def _warn_of_unknown_fields(self, side: str) -> None:
         self._unknown.remove(side)
         found = f"the {side} side has no records, so its fields are unknown and missing from the result"
-        name = f"{WARNING_PREFIX}{self._name}: {found}; list them in {side}_fields="
-        task().counters[name] = Counter(name, 1)
+        task().warnings.add(f"{self._name}: {found}; list them in {side}_fields=")
 
     def _renamed(self, row: dict[Any, Any]) -> dict[Any, Any]:
         return {self._renames.get(name, name): value for name, value in row.items()}

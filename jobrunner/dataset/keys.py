@@ -1,7 +1,7 @@
 """Keys and fields of records: reading them, and encoding them for `sort` and `distinct`.
 
 A row that lacks a field has None there, as in SQL. But if no record has the field, its name is a mistake, and the
-job fails. No single task can tell, so tasks report what they have seen (see spec/stage_counters.py).
+job fails. No single task can tell, so tasks report what they have seen (see protocol/tally.py).
 """
 
 import dataclasses

@@ -31,7 +31,6 @@ from jobrunner.protocol.run_options import (
     declared,
     select_options,
 )
-from jobrunner.spec.stage_counters import stage_totals
 from jobrunner.submission.exclusive import exclusive
 
 if TYPE_CHECKING:
@@ -129,10 +128,9 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
 
 
 def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
+    statuses = {}
     if result:
-        tasks = {str(stage.name): stage.tasks for stage in result.status.stages}
-    else:
-        tasks = {}
+        statuses = {str(stage.name): stage for stage in result.status.stages}
     for stage in job.stages:
         yield f"{stage.name}: {stage.label}"
         if stage.parents:
@@ -140,8 +138,8 @@ def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
         if stage.broadcasts:
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
         if result is not None:
-            count = tasks[stage.name]
-            yield f"    {count} task{'s' * (count != 1)}; {stage_totals(stage.name, result.status.counters)}"
+            status = statuses[stage.name]
+            yield f"    {status.tasks} task{'s' * (status.tasks != 1)}; {status.describe_totals()}"
         elif not stage.parents and (files := local_files(job.sources[stage.first_source])):
             size = sum(max(0, file.bytes) for file in files)
             yield f"    reads {size} bytes in {len(files)} file{'s' * (len(files) != 1)}"

@@ -16,7 +16,7 @@ from jobrunner.formats.encoding import escape_surrogates, open_text
 from jobrunner.formats.outputs import OutputFormat, RowWriter
 from jobrunner.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
 from jobrunner.ids import RecordPosition
-from jobrunner.spec.file_counts import BAD_RECORDS, KEPT
+from jobrunner.spec.file_counts import BAD_RECORDS, KEPT, count_file
 from jobrunner.spec.plan_values import BadRecordPolicy, InputPlan
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.urls import shown_url
@@ -42,6 +42,7 @@ class BadRecords:
         self.plan = plan
         self._quiet = quiet
         self.counters: dict[str, int] = {}
+        self.by_file: dict[str, int] = {}
         self._kept: list[_KeptRecord] = []
         self._count = 0
 
@@ -58,7 +59,8 @@ class BadRecords:
         url = "no file"
         if position:
             url = shown_url(position.url)
-        BAD_RECORDS.count(self.counters, url)
+        self.counters[BAD_RECORDS] = self._count
+        count_file(self.by_file, url, 1)
         where = _describe_position(position)
         if self._count <= _LOGGED_MAX and not self._quiet:
             print(f"skipped: {where}: {reason}", file=sys.stderr)

@@ -21,16 +21,16 @@ import msgspec
 from jobrunner.encoding.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, JobId
+from jobrunner.spec.notes import AttemptNotes
 from jobrunner.spec.params import MISSING, TASK_NUMBER, Params, TaskParams, asked
-from jobrunner.spec.stage_counters import refutation_counter, suspicion_counter
 from jobrunner.system.files import make_directories
 
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
+_DETAILED_TASKS = 4  # Only the first tasks of a stage report the detail of a suspicion, to keep the log small.
 _BUILT_IN = re.compile(  # Names of the built-in counters.
-    r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|bad_records_kept)"
-    r"|input\.(undecodable_lines|bad_records)(: .*)?",
+    r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)",
     re.DOTALL,
 )
 
@@ -140,6 +140,9 @@ class Task:
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
+    warnings: set[str] = field(default_factory=set, init=False)  # These three are as in AttemptNotes.
+    suspected: dict[str, str] = field(default_factory=dict, init=False)
+    refuted: set[str] = field(default_factory=set, init=False)
     _progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, given_params: Params) -> None:
@@ -234,18 +237,24 @@ class Task:
         return known
 
     def counted(self) -> dict[str, int]:
-        """Return the nonzero counters by name, including those that record which parameters were read.
-
-        Raises Fatal if a counter does not fit in 64 bits.
-        """
+        """Return the nonzero counters by name. Raises Fatal if a counter does not fit in 64 bits."""
         for name, one in self.counters.items():
             if one.whole(one.value) not in MSGPACK_INTEGERS:
                 raise Fatal(
                     f"counter {name!r}: found a value of {int(one.value).bit_length()} bits in one task, "
                     "allowed: -2**63 to 2**64 - 1; count in a larger unit"
                 )
-        counted = {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
-        return counted | self.parameters.counters()
+        return {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
+
+    def notes(self) -> AttemptNotes:
+        """Return the notes that the task's functions have caused."""
+        return AttemptNotes(
+            warnings=tuple(sorted(self.warnings)),
+            params_read=self.parameters.reads(),
+            params_unset=self.parameters.unset(),
+            suspected=dict(self.suspected),
+            refuted=tuple(sorted(self.refuted)),
+        )
 
 
 _current: Task | None = None
@@ -280,14 +289,15 @@ def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
 
 def suspect(message: str, detail: str = "") -> None:
     """Fail the job with this message, unless a task of this stage or of a parallel one calls `refute`."""
-    name = suspicion_counter(task().stage, task().partition, message, detail)
-    task().counters[name] = Counter(name, 1)
+    current = task()
+    if current.attempt_id.partition >= _DETAILED_TASKS:
+        detail = ""
+    current.suspected[message] = detail
 
 
 def refute(message: str) -> None:
-    """Prevent the failure that `suspect` announces with this message. See spec/stage_counters.py."""
-    name = refutation_counter(task().stage, message)
-    task().counters[name] = Counter(name, 1)
+    """Prevent the failure that `suspect` announces with this message. See protocol/tally.py."""
+    task().refuted.add(message)
 
 
 def counter(name: str) -> Counter:

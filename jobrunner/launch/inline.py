@@ -28,8 +28,9 @@ from jobrunner.ids import AttemptId, StageName
 from jobrunner.launch.rollback import Checkpoint
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.client import JobError, JobState, JobStatus, OutputTotals, StageStatus, without_phases
-from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners, written_counters
+from jobrunner.protocol.client import JobError, JobState, JobStatus, OutputTotals, StageStatus
+from jobrunner.protocol.tally import JobTally
+from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.job_code import JobCode
 from jobrunner.runtime.replay import LocalAttempts
@@ -38,9 +39,7 @@ from jobrunner.shipping.bundle import open_code
 from jobrunner.shipping.loading.side_files import files_here
 from jobrunner.shipping.packing.pickling import snapshot_of, step_codes
 from jobrunner.shipping.packing.snapshot import JobSnapshot
-from jobrunner.spec.file_counts import too_many_bad_records
 from jobrunner.spec.settings import Settings
-from jobrunner.spec.stage_counters import confirmed_suspicion
 from jobrunner.submission.exclusive import exclusive
 from jobrunner.submission.leftovers import clean_up_leftovers
 from jobrunner.submission.prepare import JobRequest, prepare, sentinel
@@ -53,7 +52,7 @@ _NEEDS_CLUSTER = ("resume", "checkpoint")
 class LocalJob:
     """The tasks of a job in this process. As on a cluster, each starts from the current globals and closures.
 
-    After `run`, `counters` has the job's counters, and `sealed` the winner of each partition of the output.
+    After `run`, `tally` has the job's counters and notes, and `sealed` the winner of each partition of the output.
     """
 
     def __init__(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
@@ -61,7 +60,7 @@ class LocalJob:
         self._snapshot = snapshot
         self._code = code
         self.isolated = Checkpoint(snapshot).isolated
-        self.counters: Counter[str] = Counter()
+        self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputDone] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
         self.attempt: AttemptId | None = None  # The latest to start.
@@ -110,11 +109,11 @@ class LocalJob:
         for stage in plan.stages:
             for partition in range(stage.tasks):
                 done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
-                self.counters.update(done.counters | written_counters(done))
+                self.tally.add(done)
                 self.done[stage.name] += 1
-                if message := too_many_bad_records(self.counters, plan.input.bad_records_max):
+                if message := self.tally.bad_records_error(plan.input.bad_records_max):
                     raise Fatal(message)
-            if found := confirmed_suspicion(parents, self.done, self.counters):
+            if found := self.tally.confirmed_suspicion(parents, self.done):
                 self.attempt = AttemptId(plan.job, StageName(found[0]), 0, 0)
                 raise Fatal(found[1])
         for attempt, done in list(self.sealed.items()):
@@ -188,7 +187,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobE
         for done in local.sealed.values()
     ]
     try:
-        committer.publish(Winners(winners, dict(sorted(without_phases(local.counters).items()))))
+        committer.publish(Winners(winners, local.tally.sorted_counters()))
     except CommitRefused as error:
         if committer.retract() == "published":
             return None
@@ -209,6 +208,10 @@ def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStat
             attempts={},
             edges=one.edges,
             label=labels.get(one.name, ""),
+            rows=local.tally.of_stage(one.name).rows,
+            bytes=local.tally.of_stage(one.name).bytes,
+            input_rows=local.tally.of_stage(one.name).input_rows,
+            input_bytes=local.tally.of_stage(one.name).input_bytes,
         )
         for one in submit.stages
     ]
@@ -225,7 +228,9 @@ def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStat
         submitted_ms=submit.submitted_ms,
         finished_ms=time.time_ns() // 1_000_000,
         stages=stages,
-        counters=dict(sorted(local.counters.items())),
+        counters=local.tally.sorted_counters(),
+        phases=local.tally.phases({one.name: one.kind for one in submit.stages}),
+        notes=local.tally.sorted_notes(),
         error=error,
         cleaned_up=True,
         version=0,

@@ -9,7 +9,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.notifications.outbox import Notification
-from jobrunner.protocol.client import JobError, JobStatus
+from jobrunner.protocol.client import JobError, JobNotes, JobStatus
 from jobrunner.protocol.views import JobView, job_view
 from jobrunner.system.clock import rfc3339
 
@@ -39,7 +39,9 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
     url = None
     if ui_url:
         url = f"{ui_url.rstrip('/')}/?job={notification.job}"
-    view = msgspec.structs.replace(job_view(status), counters={}, phases={}, skew=None, error=_short(status.error))
+    view = msgspec.structs.replace(
+        job_view(status), counters={}, phases={}, notes=JobNotes(), skew=None, error=_short(status.error)
+    )
     webhook = Webhook(
         type=f"job.{notification.event}",
         timestamp=rfc3339(notification.at_ms),

@@ -205,7 +205,7 @@ class SubmitJob(Message, frozen=True):
     rules: HostRules = HostRules()
     large_blobs: tuple[LargeBlob, ...] = ()  # The blobs outside the replicated state. They may include the plan.
     keeps: Keeping | None = None  # None: the job keeps no finished work.
-    # The user's functions in each stage, for display. The masters also total these stages' rows.
+    # The user's functions in each stage, for display.
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
 
     @property
@@ -268,6 +268,47 @@ class StageStatus(Value, frozen=True, omit_defaults=True):
     edges: tuple[Edge, ...] = ()
     output: str = ""  # The output that a final stage writes.
     label: str = ""  # As in SubmitJob. Empty in job lists.
+    reused: int = 0
+    reruns: dict[str, int] = msgspec.field(default_factory=dict)
+    rows: int | None = None
+    bytes: int | None = None
+    input_rows: int | None = None
+    input_bytes: int | None = None
+
+    def describe_totals(self) -> str:
+        """Describe what the finished tasks have read of the job's input, and what they have written."""
+        written = f"wrote {_describe_size(self.rows, self.bytes)}"
+        if self.input_rows:
+            return f"read {_describe_size(self.input_rows, self.input_bytes)}; {written}"
+        return written
+
+
+def _describe_size(rows: int | None, size: int | None) -> str:
+    if rows == 1:
+        return f"1 row, {size} bytes"
+    return f"{rows} rows, {size} bytes"
+
+
+class PhaseTotals(Value, frozen=True):
+    """Totals for one phase over all winning attempts. `bytes` is null if the phase does no I/O."""
+
+    seconds: float
+    bytes: int | None
+
+
+class JobNotes(Value, frozen=True):
+    """What the finished tasks of a job have reported besides their counters.
+
+    `warnings` counts the tasks that gave each warning. `params_read` tells whether any task has read each parameter,
+    and `params_unset` counts the tasks that asked for a parameter that is not set. `bad_records` and
+    `undecodable_lines` have the counts of the first few files; their totals are counters.
+    """
+
+    warnings: dict[str, int] = msgspec.field(default_factory=dict)
+    params_read: dict[str, bool] = msgspec.field(default_factory=dict)
+    params_unset: dict[str, int] = msgspec.field(default_factory=dict)
+    bad_records: dict[str, int] = msgspec.field(default_factory=dict)
+    undecodable_lines: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 NO_ACCESS_ERROR = "no_access"  # JobError kind: no worker can access a path or fetch map output.
@@ -362,6 +403,8 @@ class JobStatus(Message, frozen=True, omit_defaults=True):
     left_ms: tuple[int, int] | None = None  # Estimated range of the remaining time. None: unknown.
     lock: ExternalLockStatus | None = None  # None: no external lock is configured, or it was released.
     excluded: tuple[ExcludedWorker, ...] = ()
+    phases: dict[str, dict[str, PhaseTotals]] = msgspec.field(default_factory=dict)
+    notes: JobNotes = msgspec.field(default_factory=JobNotes)
 
     @property
     def commit_lacks_lock(self) -> bool:
@@ -634,24 +677,3 @@ ClientMessage = (
     | GetClusterEvents
     | ClusterEventLog
 )  # fmt: skip
-
-
-# --- phase counters: time and bytes for each phase of an attempt -----------------------------------------------------
-
-
-PREFIX = "jobrunner.phase."  # Followed by kind, phase, and "us" or "bytes". Reserved: not for user counters.
-
-
-def phases_of(counters: dict[str, int]) -> dict[str, dict[str, dict[str, int]]]:
-    """Return kind -> phase -> {"us", "bytes"} from the counters of a job."""
-    found: dict[str, dict[str, dict[str, int]]] = {}
-    for name, count in counters.items():
-        if name.startswith(PREFIX) and name.count(".") == PREFIX.count(".") + 2:
-            kind, which, unit = name.removeprefix(PREFIX).split(".")
-            found.setdefault(kind, {}).setdefault(which, {})[unit] = count
-    return found
-
-
-def without_phases(counters: dict[str, int]) -> dict[str, int]:
-    """Return the counters without the internal ones for phases and parameter reads."""
-    return {name: count for name, count in counters.items() if not name.startswith("jobrunner.")}

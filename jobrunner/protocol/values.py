@@ -54,7 +54,6 @@ MAIN_OUTPUT = "main"  # The output that every job has.
 BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. It always has its own subdirectory.
 OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
 OUTPUT_NAMES = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
-WARNING_PREFIX = "jobrunner.warning."  # A counter whose name is this prefix and a warning for the submitter.
 
 
 class ResourceRequest(Value, frozen=True, omit_defaults=True):

@@ -23,18 +23,16 @@ from jobrunner.protocol.client import (
     JobAhead,
     JobError,
     JobHistory,
+    JobNotes,
     JobState,
     JobStatus,
     OutputTotals,
+    PhaseTotals,
     StageStatus,
     TaskColumns,
-    phases_of,
-    without_phases,
 )
 from jobrunner.protocol.values import JobSkew, Message, Priority, ResourceRequest, ShownPartition, TaskKind, Value
 from jobrunner.protocol.worker import Winner
-from jobrunner.spec.reuse_counters import reused_counter
-from jobrunner.spec.stage_counters import stage_totals
 from jobrunner.system.clock import rfc3339
 
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # RFC 3339 in UTC.
@@ -62,7 +60,7 @@ class StageView(View, frozen=True):
     task finished first), and each end cause. `run_s` is null until an attempt has succeeded.
 
     `edges` lists the stages that this one reads, and `output` names the output that it writes. `reused` counts the
-    finished tasks whose output comes from an earlier run.
+    finished tasks whose output comes from an earlier run, and `reruns` those that ran again, by reason.
 
     `label` names the user's functions in the stage. `rows` and `bytes` total what its finished tasks have written,
     after combining, and `input_rows` and `input_bytes` what they have read of the job's input. All five are null in job
@@ -79,18 +77,12 @@ class StageView(View, frozen=True):
     edges: tuple[Edge, ...] = ()
     output: str | None = None
     reused: int = 0
+    reruns: dict[str, int] = {}
     label: str | None = None
     rows: int | None = None
     bytes: int | None = None
     input_rows: int | None = None
     input_bytes: int | None = None
-
-
-class PhaseView(View, frozen=True):
-    """Totals for one phase over all winning attempts. `bytes` is null if the phase does no I/O."""
-
-    seconds: float
-    bytes: int | None
 
 
 class KeyView(View, frozen=True):
@@ -151,7 +143,8 @@ class JobView(View, frozen=True):
     stages: list[StageView]
     skew: SkewView | None
     counters: dict[str, int]
-    phases: dict[str, dict[str, PhaseView]]
+    phases: dict[str, dict[str, PhaseTotals]]
+    notes: JobNotes
     error: JobError | None
     user: str
     command: str
@@ -192,15 +185,11 @@ def job_view(status: JobStatus) -> JobView:
         warnings=status.not_promised,
         submitted_at=rfc3339(status.submitted_ms),
         finished_at=_time(status.finished_ms),
-        stages=[_stage_view(stage, status.counters) for stage in status.stages],
+        stages=[_stage_view(stage) for stage in status.stages],
         skew=None if status.skew is None else _skew_view(status.skew),
-        counters=without_phases(status.counters),
-        phases={
-            kind: {
-                name: PhaseView(round(spent.get("us", 0) / 1e6, 6), spent.get("bytes")) for name, spent in of.items()
-            }
-            for kind, of in phases_of(status.counters).items()
-        },
+        counters=status.counters,
+        phases=status.phases,
+        notes=status.notes,
         error=status.error,
         user=status.user,
         command=status.command,
@@ -231,14 +220,10 @@ def _time(unix_ms: int | None) -> str | None:
     return rfc3339(unix_ms)
 
 
-def _stage_view(stage: StageStatus, counters: dict[str, int]) -> StageView:
+def _stage_view(stage: StageStatus) -> StageView:
     attempts = {**dict.fromkeys(_ATTEMPT_KEYS, 0), **stage.attempts}
     run_s = _quartiles(stage.run_times)
     output = stage.output or None
-    if stage.label:
-        totals = msgspec.structs.asdict(stage_totals(stage.name, counters))
-    else:
-        totals = {}
     return StageView(
         name=stage.name,
         kind=stage.kind,
@@ -249,9 +234,13 @@ def _stage_view(stage: StageStatus, counters: dict[str, int]) -> StageView:
         run_s=run_s,
         edges=stage.edges,
         output=output,
-        reused=counters.get(reused_counter(stage.name), 0),
+        reused=stage.reused,
+        reruns=stage.reruns,
         label=stage.label or None,
-        **totals,
+        rows=stage.rows,
+        bytes=stage.bytes,
+        input_rows=stage.input_rows,
+        input_bytes=stage.input_bytes,
     )
 
 

@@ -20,7 +20,7 @@ from jobrunner.protocol.values import (
     Weights,
     WorkerLoad,
 )
-from jobrunner.spec.stage_counters import total_counters
+from jobrunner.spec.notes import AttemptNotes
 
 # --- agent to master -------------------------------------------------------------------------------------------------
 
@@ -91,6 +91,7 @@ class MapDone(Value, tag=True, frozen=True):
     weights: Weights | None = None  # Set only by maps that feed reducers.
     ran_ms: Natural = 0  # Here and below: the attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
+    notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
 
 
 class OutputDone(Value, tag=True, frozen=True):
@@ -103,6 +104,7 @@ class OutputDone(Value, tag=True, frozen=True):
     counters: dict[str, int]
     ran_ms: Natural = 0
     read_bytes: Natural = 0
+    notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
 
 
 class CommitTaskDone(Value, tag=True, frozen=True):
@@ -175,17 +177,7 @@ class BlockOffer(Value, frozen=True):
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     input_digest: Natural = 0  # As in MapDone.
     weights: Weights | None = None  # Without keys, because block files do not contain them.
-
-
-def written_counters(item: MapDone | OutputDone | BlockOffer) -> dict[str, int]:
-    """Return the counters that add a finished task to the totals of its stage."""
-    if isinstance(item, OutputDone):
-        rows = sum(file.records for file in item.files)
-        size = sum(file.bytes for file in item.files)
-    else:
-        rows = item.rows
-        size = item.bytes
-    return total_counters(item.attempt.stage, item.counters, rows=rows, bytes=size)
+    notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)  # Without timings.
 
 
 class OfferBlocks(Message, frozen=True):

@@ -29,8 +29,9 @@ from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import stopwatch
+from jobrunner.spec.file_counts import UNDECODABLE, count_file
 from jobrunner.spec.plan_values import FileRange, InputFile, ShufflePlan
-from jobrunner.storage.urls import is_local, local_path
+from jobrunner.storage.urls import is_local, local_path, shown_url
 
 
 class MapInput(Protocol):
@@ -46,6 +47,10 @@ class MapInput(Protocol):
         """Return the input counters, given the number of records read."""
         ...
 
+    def undecodable_lines(self) -> dict[str, int]:
+        """Return the number of lines with undecodable bytes in the first few files that have any."""
+        ...
+
 
 class Split:
     """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read."""
@@ -57,6 +62,9 @@ class Split:
         self._task = task
         self.bad = bad
         self._counters: dict[str, int] = {}
+        self._url = ""  # Of the latest file.
+        self._undecodable: dict[str, int] = {}  # By file.
+        self._undecodable_total = 0  # The value of the counter when `_undecodable` was last updated.
         if files := len(
             {file_range.file for file_range in ranges}
         ):  # For setup() and close(), which have no current record.
@@ -79,6 +87,17 @@ class Split:
     def counters(self, records: int) -> dict[str, int]:
         return {"input.records": records, "input.bytes": self.bytes, **self._counters}
 
+    def undecodable_lines(self) -> dict[str, int]:
+        self._count_undecodable()
+        return self._undecodable
+
+    def _count_undecodable(self) -> None:
+        """Attribute the lines that were counted since the last call to the latest file."""
+        total = self._counters.get(UNDECODABLE, 0)
+        if total != self._undecodable_total:
+            count_file(self._undecodable, shown_url(self._url), total - self._undecodable_total)
+            self._undecodable_total = total
+
     def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
         """Open each chunk, after setting `task().split` and the bad-record policy."""
         files = self._plan.inputs
@@ -87,6 +106,8 @@ class Split:
         for file_range in self._ranges:
             if budget and not budget.left:
                 return
+            self._count_undecodable()
+            self._url = files[file_range.file].url
             task.split = split_info(files, file_range)
             plan = self.bad.plan = self._plan.input_of(file_range.file)
             yield (budget.open_file_range if budget else open_file_range)(
@@ -123,6 +144,9 @@ class StepOutput:
             yield from run.batches()
 
     def counters(self, records: int) -> dict[str, int]:
+        return {}
+
+    def undecodable_lines(self) -> dict[str, int]:
         return {}
 
 

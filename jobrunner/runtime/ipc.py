@@ -23,7 +23,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from jobrunner.ids import AttemptId, Token
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
 from jobrunner.resume.task.opened_files import Reads
 from jobrunner.rpc.tls import Certificates
@@ -193,6 +193,7 @@ class Finished(IpcMessage, frozen=True):
     """
 
     report: Ended
+    kind: TaskKind
     run_us: int = 0
     spent: bool = False
 

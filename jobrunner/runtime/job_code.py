@@ -28,6 +28,7 @@ from jobrunner.runtime.user_code import coroutines_awaited
 from jobrunner.shipping.bundle import Bundle, StepCode, open_code
 from jobrunner.shipping.loading.importing import import_warnings, importing, serve_modules
 from jobrunner.shipping.loading.process_reuse import may_leave_state
+from jobrunner.shuffle.timing import stopwatch
 from jobrunner.storage.blobs import use_blobs
 from jobrunner.storage.filesystem import preload, use_config_dir
 from jobrunner.system import portable
@@ -71,17 +72,20 @@ class StageCode(msgspec.Struct, frozen=True):
         on_fetched: Callable[[], None],
         storage: TaskStorage,
     ) -> MapDone | OutputDone:
+        done: MapDone | OutputDone
         if run.start.kind is TaskKind.MERGE:
-            return run_merge(run, self.plan, self.step, progress, on_fetched)
-        if run.start.kind is TaskKind.REDUCE:
-            run_task = run_reduce
+            done = run_merge(run, self.plan, self.step, progress, on_fetched)
         else:
-            run_task = run_map
-        with coroutines_awaited():
-            done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
-        if import_warnings:
-            return msgspec.structs.replace(done, counters=done.counters | import_warnings)
-        return done
+            run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
+            with coroutines_awaited():
+                done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
+        notes = msgspec.structs.replace(
+            done.notes,
+            phase_us=stopwatch.spent_us(),
+            phase_bytes=stopwatch.moved_bytes(),
+            warnings=(*done.notes.warnings, *sorted(import_warnings)),
+        )
+        return msgspec.structs.replace(done, notes=notes)
 
 
 class JobCode(msgspec.Struct, frozen=True):

@@ -13,6 +13,8 @@ from itertools import chain
 from operator import length_hint
 from typing import Any, cast
 
+import msgspec
+
 from jobrunner.errors import BadInput, JobrunnerError
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.bad_records import BadRecords
@@ -47,6 +49,7 @@ from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.repartition import ForwardRows, sampled_cuts
 from jobrunner.shuffle.timing import phased, stopwatch
+from jobrunner.spec.notes import AttemptNotes
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.system.files import empty_directory
 
@@ -77,8 +80,11 @@ def run_map(
         with running(task):
             mapper = MapRunner(records, prepare_map(code), task)
             if stage.has_results:
-                return _map_to_output(run, plan, mapper, input_digest, storage)
-            return _map_to_blocks(run, plan, stage.shuffle, code, mapper, input_digest)
+                done = _map_to_output(run, plan, mapper, input_digest, storage)
+            else:
+                done = _map_to_blocks(run, plan, stage.shuffle, code, mapper, input_digest)
+        stopwatch.moved("read", records.bytes)
+        return done
     finally:
         empty_directory(run.scratch)
 
@@ -130,19 +136,21 @@ def _map_to_blocks(
     side.named.write_reserved(BAD_RECORDS, mapper.bad.rows())
     side_partitions, has_side_rows = side.partitions()
     if writer.empty and not has_side_rows:  # Write no file: reducers skip outputs of 0 bytes.
+        counters, notes = mapper.tally()
         return MapDone(
             attempt=attempt,
             token=token,
             digest=0,
             rows=0,
             bytes=0,
-            counters=mapper.all_counters(),
+            counters=counters,
+            notes=notes,
             input_digest=input_digest,
         )
-    summary = writer.finish(mapper.counters, input_digest, side_partitions)
+    summary = writer.finish(mapper.tally, input_digest, side_partitions)
     stopwatch.moved("write", summary.bytes)
     side.named.flush()  # A partition function may have tried to write.
-    counters = mapper.all_counters()
+    counters, notes = mapper.tally()
     return MapDone(
         attempt=attempt,
         token=token,
@@ -150,6 +158,7 @@ def _map_to_blocks(
         rows=summary.rows,
         bytes=summary.bytes,
         counters=counters,
+        notes=notes,
         input_digest=input_digest,
         weights=summary.weights,
     )
@@ -161,7 +170,7 @@ def _map_to_output(
     with open_outputs(plan, run, mapper.task, storage) as outputs:
         mapper.write_output(outputs)
         outputs.named.write_reserved(BAD_RECORDS, mapper.bad.rows())
-        return outputs.finish(input_digest, mapper.all_counters)
+        return outputs.finish(input_digest, mapper.tally)
 
 
 class MapRunner:
@@ -232,10 +241,12 @@ class MapRunner:
         ours = {**self._input.counters(records), "map.output_records": self._meter.count + self._written}
         return {**self.task.counted(), **{name: count for name, count in ours.items() if count}, **self.bad.counters}
 
-    def all_counters(self) -> dict[str, int]:
-        """Return `counters()` plus the phase timings."""
-        stopwatch.moved("read", self._input.bytes)
-        return {**self.counters(), **stopwatch.counters("map")}
+    def tally(self) -> tuple[dict[str, int], AttemptNotes]:
+        """Return the attempt's counters and notes."""
+        notes = msgspec.structs.replace(
+            self.task.notes(), bad_records=self.bad.by_file, undecodable_lines=self._input.undecodable_lines()
+        )
+        return self.counters(), notes
 
     @contextmanager
     def locate_errors(self) -> Iterator[None]:

@@ -46,6 +46,7 @@ from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import write_partitions
 from jobrunner.shuffle.timing import phase, stopwatch
 from jobrunner.spec.column_types import NO_PAIRS, is_row_schema
+from jobrunner.spec.notes import TallyFunction
 from jobrunner.spec.plan_values import OutputPlan
 
 _NOTHING: Any = object()
@@ -287,7 +288,7 @@ class FinalOutputs:
         else:
             self._buffers[name].add_table(chunk)
 
-    def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> OutputDone | MapDone:
+    def finish(self, input_digest: int, tally: TallyFunction) -> OutputDone | MapDone:
         """Write the named outputs, make all files durable, and return the attempt's report."""
         self.named.flush()
         for name, buffer in self._buffers.items():
@@ -298,12 +299,14 @@ class FinalOutputs:
         with phase("sync"):
             files = self._files.seal()
         stopwatch.moved("sync", sum(file.bytes for file in files))
+        counters, notes = tally()
         return OutputDone(
             attempt=self._start.attempt,
             token=self._start.token,
             files=files,
             input_digest=input_digest,
-            counters=counters(),
+            counters=counters,
+            notes=notes,
         )
 
     # --- part files ---
@@ -359,7 +362,7 @@ class _RegroupedOutputs(FinalOutputs):
     def _store_result(self, buffer: RowBuffer) -> None:
         self._buffers[self._stage.output] = buffer
 
-    def finish(self, input_digest: int, counters: Callable[[], dict[str, int]]) -> MapDone:
+    def finish(self, input_digest: int, tally: TallyFunction) -> MapDone:
         self.named.flush()
         attempt = self._start.attempt
         token = self._start.token
@@ -378,14 +381,16 @@ class _RegroupedOutputs(FinalOutputs):
 
         path = block_path(self._blocks, attempt, token)
         partitions = (next_partition() for _ in range(stage.tasks))
-        summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, counters)
+        summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
+        counters, notes = tally()
         return MapDone(
             attempt=attempt,
             token=token,
             digest=summary.digest,
             rows=summary.rows,
             bytes=summary.bytes,
-            counters=counters(),
+            counters=counters,
+            notes=notes,
             input_digest=input_digest,
         )
 

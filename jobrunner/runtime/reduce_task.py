@@ -37,6 +37,7 @@ from jobrunner.shuffle.map_side.writer import NO_ROWS, MapOutputWriter, write_bl
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows, reduce_tables
 from jobrunner.shuffle.timing import stopwatch
+from jobrunner.spec.notes import AttemptNotes, empty_tally
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.system.files import empty_directory
 
@@ -59,7 +60,7 @@ def _write_side_partition(
     with open_outputs(plan, run, task, storage) as outputs:
         for rows in merge_all(_watched(fetched.runs, task), stage.shuffle, Path(run.scratch), None):
             outputs.write_side_partition(pairs_of(rows))
-        return outputs.finish(fetched.input_digest, lambda: stopwatch.counters("reduce"))
+        return outputs.finish(fetched.input_digest, empty_tally)
 
 
 def run_reduce(
@@ -124,7 +125,7 @@ def run_merge(
             digest=summary.digest,
             rows=summary.rows,
             bytes=summary.bytes,
-            counters=stopwatch.counters("merge"),
+            counters={},
             input_digest=fetched.input_digest,
         )
     finally:
@@ -177,7 +178,7 @@ def _reduce_to_output(
             else:
                 results = reduce_partition(runs, code.reduce, limits, scratch, groups)
                 records = outputs.write(ProgressMeter(task.progress).watch(results))
-        return outputs.finish(fetched.input_digest, lambda: _counters(task, records) | stopwatch.counters("reduce"))
+        return outputs.finish(fetched.input_digest, lambda: _tally(task, records))
 
 
 def _reduce_to_block(
@@ -193,8 +194,8 @@ def _reduce_to_block(
     runs = _watched(fetched.runs, task)
     groups = Groups(StepTimer(task.progress))
 
-    def counters() -> dict[str, int]:
-        return _counters(task, output.rows)
+    def tally() -> tuple[dict[str, int], AttemptNotes]:
+        return _tally(task, output.rows)
 
     with (
         name_function_in_errors(f"reduce function {function_name(code.reduce)}", BadPair, BadValue, UnsupportedKey),
@@ -202,7 +203,7 @@ def _reduce_to_block(
     ):
         if gives_rows(code.reduce) and not limits.sort_values and not plan.stage(attempt.stage).side_partitions:
             rows = output.watch(reduce_rows(runs, code.reduce, limits, scratch))
-            summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, counters)
+            summary = write_block(path, rows, limits, attempt, token, fetched.input_digest, tally)
         else:
             writer = MapOutputWriter(
                 scratch_dir=scratch / "given",
@@ -222,22 +223,26 @@ def _reduce_to_block(
             if is_empty:
                 summary = NO_ROWS
             else:
-                summary = writer.finish(counters, fetched.input_digest, side_partitions)
+                summary = writer.finish(tally, fetched.input_digest, side_partitions)
     stopwatch.moved("reduce", summary.bytes)
-    all_counters = counters() | stopwatch.counters("reduce")
+    counters, notes = tally()
     return MapDone(
         attempt=attempt,
         token=token,
         digest=summary.digest,
         rows=summary.rows,
         bytes=summary.bytes,
-        counters=all_counters,
+        counters=counters,
+        notes=notes,
         input_digest=fetched.input_digest,
     )
 
 
-def _counters(task: Task, output_records: int) -> dict[str, int]:
-    return {**task.counted(), **({"reduce.output_records": output_records} if output_records else {})}
+def _tally(task: Task, output_records: int) -> tuple[dict[str, int], AttemptNotes]:
+    counters = task.counted()
+    if output_records:
+        counters["reduce.output_records"] = output_records
+    return counters, task.notes()
 
 
 def _watched(runs: Sequence[Run], task: Task) -> list[Run]:

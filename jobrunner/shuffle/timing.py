@@ -4,15 +4,13 @@
     reduce   fetch ─ reduce (merging runs, and user code) ─ sync
 
 Phases switch per batch, never per record. There is one stopwatch per process, because a slot runs one attempt at a
-time; other threads do not use it. Timings are reported with the attempt's counters, and the masters sum them.
+time; other threads do not use it. Timings are reported in the attempt's notes, and the masters sum them.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
-
-from jobrunner.protocol.client import PREFIX
 
 Batch = TypeVar("Batch")
 
@@ -50,12 +48,14 @@ class Stopwatch:
         """The bytes that this attempt has read from the job's input and from other attempts' output."""
         return self._bytes.get("read", 0) + self._bytes.get("fetch", 0)
 
-    def counters(self, kind: str) -> dict[str, int]:
-        """Return the non-zero `jobrunner.phase.<kind>.<phase>.us` and `.bytes` counters."""
+    def spent_us(self) -> dict[str, int]:
+        """Return the time spent so far in each phase that took at least a microsecond."""
         self.switch(self._name)
-        spent = {f"{PREFIX}{kind}.{name}.us": ns // 1000 for name, ns in self._spent.items() if ns >= 1000}
-        moved = {f"{PREFIX}{kind}.{name}.bytes": count for name, count in self._bytes.items() if count}
-        return spent | moved
+        return {name: ns // 1000 for name, ns in self._spent.items() if ns >= 1000}
+
+    def moved_bytes(self) -> dict[str, int]:
+        """Return the bytes of each phase that has read or written any."""
+        return {name: count for name, count in self._bytes.items() if count}
 
 
 stopwatch = Stopwatch()

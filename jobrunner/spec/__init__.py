@@ -8,8 +8,8 @@
 `settings`, which all other code reads. `load` is the way in, and runs the validator only if a user has given a setting.
 `settings_file` writes cluster.toml.
 
-`job` describes a job, and `params` parses its parameters. `plan_values` and `column_types` define types shared by
-several packages. `wording` has parts of error messages.
+`job` describes a job, and `params` parses its parameters. `plan_values`, `column_types`, `notes` and `file_counts`
+define types shared by several packages. `wording` has parts of error messages.
 
 This package must not depend on job planning or execution, masters or workers.
 """

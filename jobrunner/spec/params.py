@@ -1,6 +1,6 @@
 """Job parameters: conversion from strings, and detection of unused parameters.
 
-    param(name) ──► TaskParams ──► counters `jobrunner.param.NAME` ──► summed by the masters ──► unread_warnings
+    param(name) ──► TaskParams ──► the attempt's notes ──► the job's notes ──► unread_warnings
 
 An unused parameter is only a warning, because a function may read it for some inputs only.
 """
@@ -20,8 +20,7 @@ MISSING: Any = object()
 # A parameter is text, except that a bool from Python stays one, because the text "False" is true.
 Params = dict[str, str | bool]
 
-_SET, _UNSET = "jobrunner.param.", "jobrunner.unset_param."  # Counter name prefixes.
-_SET_MAX = 200  # Parameters reported per task. All of a task's counters must fit in one message.
+_SET_MAX = 200  # Parameters reported per task. Its report must fit in one message.
 _UNSET_MAX = 20  # Unset names reported per task. They are used only for spelling suggestions.
 _NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
 _LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
@@ -83,22 +82,21 @@ class TaskParams:
         self._read.update(self._given)
         return self._given
 
-    def counters(self) -> dict[str, int]:
-        """Return a counter per parameter (1 if it was read, else 0), and one per unset name that was requested."""
-        names = [name for name in self._given if _NAME.fullmatch(name)][:_SET_MAX]
-        unset = sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name))
-        return {_SET + name: int(name in self._read) for name in names} | {_UNSET + name: 1 for name in unset}
+    def reads(self) -> dict[str, bool]:
+        """Return whether each parameter was read."""
+        names = [name for name in self._given if _NAME.fullmatch(name)]
+        return {name: name in self._read for name in names[:_SET_MAX]}
+
+    def unset(self) -> tuple[str, ...]:
+        """Return the names that were requested but are not set."""
+        return tuple(sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name)))
 
 
-def with_current_parameters(counters: Mapping[str, int], given: Params) -> dict[str, int]:
-    """Return the counters of a task from an earlier run, without those of parameters that are no longer set."""
-    return {name: n for name, n in counters.items() if not name.startswith(_SET) or name.removeprefix(_SET) in given}
-
-
-def unread_warnings(counters: Mapping[str, int]) -> Iterator[str]:
-    """Yield a warning for each parameter that no task read, given the counters of a successful job."""
-    unset = [name.removeprefix(_UNSET) for name in counters if name.startswith(_UNSET)]
-    for name in (name.removeprefix(_SET) for name, count in counters.items() if name.startswith(_SET) and not count):
+def unread_warnings(reads: Mapping[str, bool], unset: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each parameter that no task of a successful job read."""
+    for name, is_read in reads.items():
+        if is_read:
+            continue
         from difflib import get_close_matches
 
         similar = get_close_matches(name, unset, n=1)

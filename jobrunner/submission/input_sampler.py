@@ -133,6 +133,9 @@ class _SampledInput:
     def counters(self, records: int) -> dict[str, int]:
         return {}
 
+    def undecodable_lines(self) -> dict[str, int]:
+        return {}
+
 
 class _FirstRecords(RecordReader):
     """The first records of a source."""

@@ -95,8 +95,9 @@ def run_inline(
             plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
         local.run(plan, lists)
     advance_generators(snapshot.values())
-    totals = local.counters
-    for warning in unread_warnings(totals):
+    totals = local.tally.counters
+    notes = local.tally.notes
+    for warning in unread_warnings(notes.params_read, notes.params_unset):
         logger.warning("%s", warning)
     if counters is not None:
         counters.update({name: counters.get(name, 0) + n for name, n in totals.items() if not is_built_in(name)})
@@ -219,6 +220,9 @@ class _ListInput:
             yield _ListSource(batches_of(self._records))
 
     def counters(self, records: int) -> dict[str, int]:
+        return {}
+
+    def undecodable_lines(self) -> dict[str, int]:
         return {}
 
 

@@ -22,7 +22,7 @@ from jobrunner.functions import random_numbers
 from jobrunner.functions.pickling import register_classes
 from jobrunner.ids import AttemptId
 from jobrunner.planner.plan import JobPlan, decode_plan
-from jobrunner.protocol.client import without_phases
+from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
 from jobrunner.resume.stores import DirectoryStore
 from jobrunner.resume.submitter.resumption import KeptWork
@@ -34,7 +34,6 @@ from jobrunner.shipping.packing.pickling import snapshot_of
 from jobrunner.spec import params
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.reuse_counters import reused_counter
 from jobrunner.submission.prepare import make_request, prepare
 
 
@@ -43,6 +42,7 @@ class Outcome(msgspec.Struct):
 
     plan: JobPlan
     reused: dict[str, int] = {}
+    rerun_reasons: list[str] = []
     counters: Counter[str] = msgspec.field(default_factory=Counter)
     error: Exception | None = None
     files: dict[str, bytes] = {}
@@ -140,9 +140,12 @@ class Project:
         committer.clean_up()
         for directory in (home, "out"):
             shutil.rmtree(directory, ignore_errors=True)
+        tally = JobTally()
         for report in attempts.reports.values():
-            outcome.counters.update(report.counters)
-        outcome.reused = {stage.name: outcome.counters[reused_counter(stage.name)] for stage in plan.stages}
+            tally.add(report)
+        outcome.counters.update(tally.counters)
+        outcome.rerun_reasons = [f"{name} {reason}" for name, stage in tally.stages.items() for reason in stage.reruns]
+        outcome.reused = {stage.name: tally.of_stage(stage.name).reused for stage in plan.stages}
         return outcome
 
     def resume(self, settings: dict[str, Any] | None = None, **options: Any) -> Outcome:
@@ -152,7 +155,7 @@ class Project:
         options |= {"checkpoint": None, "ignore_code_changes": False}
         fresh = self.run((settings or {}) | {"resume.bytes_max": 0}, **options)
         assert resumed.records == fresh.records
-        assert without_phases(resumed.counters) == without_phases(fresh.counters)
+        assert resumed.counters == fresh.counters
         if [stage.tasks for stage in resumed.plan.stages] == [stage.tasks for stage in fresh.plan.stages]:
             assert resumed.files == fresh.files
         return resumed

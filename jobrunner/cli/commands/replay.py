@@ -216,9 +216,7 @@ def _debug(error: BaseException) -> None:
 
 
 def _summary(done: "MapDone | OutputDone") -> str:
-    from jobrunner.protocol.client import without_phases
-
-    return ", ".join(f"{name} {count}" for name, count in sorted(without_phases(done.counters).items())) or "no records"
+    return ", ".join(f"{name} {count}" for name, count in sorted(done.counters.items())) or "no records"
 
 
 def _keep_output(done: "MapDone | OutputDone", home: Path, output: Path) -> None:

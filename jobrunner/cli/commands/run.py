@@ -290,7 +290,13 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
     except JobrunnerError as error:
         _explain(error, outcome)
         raise
-    for line in (*closing_lines(status.counters, output_stays=not prints), *job_warnings(status)):
+    bad_input = closing_lines(
+        status.counters,
+        bad_records=status.notes.bad_records,
+        undecodable_lines=status.notes.undecodable_lines,
+        output_stays=not prints,
+    )
+    for line in (*bad_input, *job_warnings(status)):
         print(f"jobrunner: {line}", file=sys.stderr)
     for name, count in sorted(status.counters.items()):
         if shows_counters and not is_built_in(name):

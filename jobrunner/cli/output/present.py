@@ -20,13 +20,10 @@ from jobrunner.protocol.client import (
     StageStatus,
     is_chain,
     limit_note_of,
-    phases_of,
-    without_phases,
 )
 from jobrunner.protocol.cluster import ConsensusView, age_s, cluster_view, locks_view, mode_of
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, JobSkew, Priority
-from jobrunner.spec.stage_counters import stage_totals
 from jobrunner.system.clock import rfc3339
 
 if TYPE_CHECKING:
@@ -198,15 +195,19 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
         ends = ", ".join(f"{name} {count}" for name, count in stage.attempts.items() if count)
         lines.append(f"{stage.name:<10} {_stage_text(stage, named=False)}" + (f"; attempts: {ends}" if ends else ""))
         lines += [f"{'':<10} runs {stage.label}"] if stage.label else []
-        lines += [f"{'':<10} {stage_totals(stage.name, status.counters)}"] if stage.label and stage.done else []
+        lines += [f"{'':<10} {stage.describe_totals()}"] if stage.label and stage.done else []
         links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
         links += [f"writes output {stage.output}"] if stage.output else []
         lines += [f"{'':<10} {', '.join(links)}"] if links and shows_links else []
     lines += _skew_lines(status.skew) if status.skew else []
-    for kind, phases in phases_of(status.counters).items():
-        spent = ", ".join(f"{name} {one['us'] / 1e6:.1f}" for name, one in phases.items() if one.get("us", 0) >= 50_000)
+    for kind, phases in status.phases.items():
+        spent = ", ".join(f"{name} {one.seconds:.1f}" for name, one in phases.items() if one.seconds >= 0.05)
         lines += [f"seconds    {kind}: {spent} (winning attempts)"] if spent else []
-    lines += [f"counter    {name} = {value}" for name, value in without_phases(status.counters).items()]
+    lines += [f"counter    {name} = {value}" for name, value in status.counters.items()]
+    lines += [f"skipped    {count} bad records in {file}" for file, count in status.notes.bad_records.items()]
+    lines += [
+        f"encoding   {count} undecodable lines in {file}" for file, count in status.notes.undecodable_lines.items()
+    ]
     if status.error:
         lines.append(f"error      {error_line(status.error)}")
     return "\n".join(lines)

@@ -67,7 +67,6 @@ from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.partition_columns import file_column_types, file_columns
-from jobrunner.storage.urls import shown_url
 
 if TYPE_CHECKING:
     import _csv
@@ -456,7 +455,7 @@ class _CsvReaderBase(LineReader):
             self._progress.rest = len(rest)
             _, undecodable = self._text.keep(rest)
             if undecodable:  # They are counted again with the next block.
-                UNDECODABLE.count(self._counters, shown_url(self.url), -undecodable)
+                self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
         return rows
 
     def _count_records(self, rows: list[list[str]]) -> int:

@@ -378,7 +378,7 @@ class LineReader(RecordReader):
                 f"{self.url}: {what} (input.errors = strict)", url=self.url, offset=offset, reason=what
             ) from error
         text, lines = self._text.keep(data)
-        UNDECODABLE.count(self._counters, shown_url(self.url), lines)
+        self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) + lines
         if self._errors == "replace":
             return self._text.replace(data)
         return text

@@ -9,6 +9,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.locations import host_keys
+from jobrunner.spec.notes import add_counts
 from jobrunner.spec.plan_values import DataHost
 
 LOCAL_MAPS = "input.local_maps"
@@ -28,4 +29,4 @@ def count_locality(state: MasterState, job: JobRecord, stage: Stage, partition: 
     if hosts := state.blobs.locations(stage.spec.locations).of(partition):
         session = state.sessions.live.get(worker)
         is_local = session is not None and any(_is_on(session, host) for host in hosts)
-        job.add_counters({LOCAL_MAPS: int(is_local), REMOTE_MAPS: int(not is_local)})
+        add_counts(job.counters, {LOCAL_MAPS: int(is_local), REMOTE_MAPS: int(not is_local)})

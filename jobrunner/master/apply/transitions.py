@@ -21,6 +21,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
 from jobrunner.protocol.client import AttemptInfo, JobError
+from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
@@ -31,10 +32,8 @@ from jobrunner.protocol.worker import (
     MapDone,
     OutputDone,
     Verdict,
-    written_counters,
 )
 from jobrunner.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
-from jobrunner.spec.stage_counters import confirmed_suspicion
 
 # --- schema unification -----------------------------------------------------------------------------------------------
 # All tables of an output end up with one schema, although each task writes its table independently.
@@ -123,13 +122,14 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
 COUNTER_BYTES_MAX = 500_000
 
 
-def counters_error(counters: dict[str, int]) -> str:
-    """Return an error message if the counters exceed the size limit, otherwise ""."""
-    size = len(big_integers.encode(counters))
+def counters_error(tally: JobTally) -> str:
+    """Return an error message if the counters and notes exceed the size limit, otherwise ""."""
+    size = len(big_integers.encode(tally))
     if size <= COUNTER_BYTES_MAX:
         return ""
+    last = next(reversed(tally.counters), "")
     return (
-        f"counters: found {len(counters)} with {size} bytes, the last is {next(reversed(counters))[:200]!r}; allowed: "
+        f"counters: found {len(tally.counters)} with {size} bytes, the last is {last[:200]!r}; allowed: "
         f"{COUNTER_BYTES_MAX} bytes. To count by values of the data, emit them as keys"
     )
 
@@ -261,18 +261,15 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
 def _count(
     state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
 ) -> None:
-    """Add a task's counters to the job's. Fail the job if it has skipped too many records."""
-    names = len(job.counters)
-    job.add_counters(item.counters)
-    if stage.spec.name in job.submit.labels:
-        job.add_counters(written_counters(item))
-    if len(job.counters) > names and (text := counters_error(job.counters)):
+    """Add a task to the job's tally. Fail the job if it has skipped too many records."""
+    has_grown = job.tally.add(item)
+    if has_grown and (text := counters_error(job.tally)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
     if stage.spec.locations:
         from jobrunner.master.apply.map_locality import count_locality  # Not needed on single-host clusters.
 
         count_locality(state, job, stage, item.attempt.partition, worker)
-    if text := job.bad_records_error():
+    if text := job.tally.bad_records_error(job.submit.bad_records_max):
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
 
 
@@ -281,8 +278,11 @@ def _check_suspicions(state: MasterState, job: JobRecord, stage: Stage) -> None:
     if not stage.complete:
         return
     parents = {str(name): [edge.source for edge in one.spec.edges] for name, one in job.stages.items()}
-    if found := confirmed_suspicion(parents, {name for name, one in job.stages.items() if one.complete}, job.counters):
-        state.fail_job(job, JobError(EndCause.FATAL, found[1], str(TaskId(job.submit.job, StageName(found[0]), 0))))
+    complete = {name for name, one in job.stages.items() if one.complete}
+    if found := job.tally.confirmed_suspicion(parents, complete):
+        name, message = found
+        task = TaskId(job.submit.job, StageName(name), 0)
+        state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
 
 
 def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone | BlockOffer) -> bool:

@@ -87,16 +87,13 @@ from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.protocol.views import Changes, GetChanges
 from jobrunner.protocol.worker import (
     CallsReserved,
-    Ended,
     GetMapOutputs,
     GetWinners,
     Instruct,
     LeaveCluster,
-    MapDone,
     MapOutputs,
     OfferBlocks,
     Offered,
-    OutputDone,
     Registered,
     RegisterWorker,
     Report,
@@ -109,7 +106,6 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeatAck,
 )
 from jobrunner.rpc.connection import Connection
-from jobrunner.spec import file_counts
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
 
@@ -247,21 +243,10 @@ class Requests:
     async def _report(self, message: Report) -> Reported:
         controller = self._master.leading()
         jobs = self._master.state.jobs
-        items = [self._without_surplus(validate_result(jobs.get(one.attempt.job), one)) for one in message.items]
+        items = [validate_result(jobs.get(one.attempt.job), one) for one in message.items]
         verdicts = await self._propose_with_follow_ups(controller, EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
         return Reported(verdicts)
-
-    def _without_surplus(self, item: Ended) -> Ended:
-        """Drop per-file counters of bad input that exceed the job's limit on files."""
-        job = self._master.state.jobs.get(item.attempt.job)
-        if job is None or not isinstance(item, MapDone | OutputDone):
-            return item
-        surplus = file_counts.surplus(job.counters, item.counters)
-        if not surplus:
-            return item
-        kept = {name: count for name, count in item.counters.items() if name not in surplus}
-        return msgspec.structs.replace(item, counters=kept)
 
     async def _offer(self, message: OfferBlocks) -> Offered:
         self._master.leading()

@@ -13,7 +13,6 @@ from jobrunner.master.state import commands
 from jobrunner.master.state.commands import AnyCommand
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.secret_masking import mask_text, sanitize
-from jobrunner.protocol.values import WARNING_PREFIX
 from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Ended, Failed, MapDone, OutputDone
 
 _Counted = TypeVar("_Counted", bound=MapDone | OutputDone | BlockOffer)
@@ -25,7 +24,7 @@ def sanitized(command: AnyCommand) -> AnyCommand:
         case commands.EndAttempts():
             return replace(command, items=[_result(item) for item in command.items])
         case commands.Offer():
-            return replace(command, blocks=[_warnings(block) for block in command.blocks])
+            return replace(command, blocks=[_notes(block) for block in command.blocks])
         case commands.Submit():
             return replace(command, job=_job(command.job))
         case (
@@ -65,7 +64,7 @@ def _result(item: Ended) -> Ended:
     if isinstance(item, CommitTaskDone):
         return replace(item, detail=sanitize(item.detail))
     if not isinstance(item, Failed):
-        return _warnings(item)
+        return _notes(item)
     if item.position is not None:
         item = replace(item, position=replace(item.position, url=sanitize(item.position.url)))
     return replace(
@@ -78,13 +77,9 @@ def _result(item: Ended) -> Ended:
     )
 
 
-def _warnings(item: _Counted) -> _Counted:
-    """Sanitize the counters whose names are warnings."""
-    if not any(name.startswith(WARNING_PREFIX) for name in item.counters):
+def _notes(item: _Counted) -> _Counted:
+    notes = item.notes
+    if not (notes.warnings or notes.rerun_reason):
         return item
-    counters = {}
-    for name, count in item.counters.items():
-        if name.startswith(WARNING_PREFIX):
-            name = sanitize(name)
-        counters[name] = count
-    return replace(item, counters=counters)
+    warnings = tuple(map(sanitize, notes.warnings))
+    return replace(item, notes=replace(notes, warnings=warnings, rerun_reason=sanitize(notes.rerun_reason)))

@@ -30,10 +30,10 @@ from jobrunner.protocol.client import (
     StageSpec,
     SubmitJob,
 )
+from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.spec.column_types import is_row_schema
-from jobrunner.spec.file_counts import too_many_bad_records
 
 # --- exclusions -------------------------------------------------------------------------------------------------------
 # Exclusions record the workers that must not run some of a job's tasks. The rules are in apply/access.py.
@@ -243,7 +243,7 @@ class JobRecord(msgspec.Struct):
     phase: JobPhase = JobPhase.QUEUED
     stages: dict[StageName, Stage] = msgspec.field(default_factory=dict)  # In topological order.
     commit_stages: dict[StageName, Stage] = msgspec.field(default_factory=_commit_stages)
-    counters: dict[str, int] = msgspec.field(default_factory=dict)
+    tally: JobTally = msgspec.field(default_factory=JobTally)
     error: JobError | None = None
     finished_ms: int | None = None
     cleanup_error: str = ""  # Why cleanup was abandoned.
@@ -271,6 +271,10 @@ class JobRecord(msgspec.Struct):
     def state(self) -> JobState:
         """The state that `status` shows."""
         return public_state(self.phase)
+
+    @property
+    def counters(self) -> dict[str, int]:
+        return self.tally.counters
 
     @property
     def ended(self) -> bool:
@@ -507,11 +511,7 @@ class JobRecord(msgspec.Struct):
         large = [p for p in known if stage.state_of(p) == TaskState.OPEN][:count]
         return large + stage.next_open(count - len(large), {*held, *large})
 
-    # --- counters, errors and history --------------------------------------------------------------------------------
-
-    def add_counters(self, counters: dict[str, int]) -> None:
-        for name, amount in counters.items():
-            self.counters[name] = self.counters.get(name, 0) + amount
+    # --- totals, errors and history ----------------------------------------------------------------------------------
 
     def add_written(self, files: Iterable[OutputFile], sign: int = 1) -> None:
         """Add a sealed partition's files to the totals, or subtract them if `sign` is -1."""
@@ -520,10 +520,6 @@ class JobRecord(msgspec.Struct):
             count = total.files + sign * (file.count or 1)
             total = OutputTotals(count, total.records + sign * file.records, total.bytes + sign * file.bytes)
         self.written = total
-
-    def bad_records_error(self) -> str:
-        """Return an error message if the job has skipped too many records, otherwise ""."""
-        return too_many_bad_records(self.counters, self.submit.bad_records_max)
 
     def reason(self) -> str:
         """Return the reason for the job's current phase, or "" if it needs no explanation."""

@@ -36,6 +36,7 @@ from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionS
 from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
+from jobrunner.protocol.tally import JobTally
 
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
@@ -80,7 +81,7 @@ class _Job(_Part, frozen=True):
     phase: JobPhase
     stages: list[_Stage]
     commit_stages: list[_Stage]
-    counters: dict[str, int]
+    tally: JobTally
     error: JobError | None
     finished_ms: int | None
     cleanup_error: str
@@ -219,7 +220,7 @@ def _job(job: JobRecord) -> _Job:
         phase=job.phase,
         stages=[_stage(stage) for stage in job.stages.values()],
         commit_stages=[_stage(stage) for stage in job.commit_stages.values()],
-        counters=job.counters,
+        tally=job.tally,
         error=job.error,
         finished_ms=job.finished_ms,
         cleanup_error=job.cleanup_error,
@@ -325,7 +326,7 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
 def _restore_job(saved: _Job) -> JobRecord:
     return JobRecord(
         submit=saved.submit, phase=saved.phase, stages={one.spec.name: _restore_stage(one) for one in saved.stages},
-        commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, counters=saved.counters,
+        commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, tally=saved.tally,
         error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
         unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
         history=JobEventLog(saved.history.ordinary, saved.history.notable, saved.history.count),

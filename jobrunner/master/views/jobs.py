@@ -32,13 +32,13 @@ from jobrunner.protocol.client import (
     JobError,
     JobHistory,
     JobList,
+    JobNotes,
     JobsFound,
     JobStatus,
     Keeping,
     ListJobs,
     StageStatus,
     WorkerInfo,
-    without_phases,
 )
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, WorkerLoad
@@ -127,7 +127,6 @@ def job_status(
         message = f"{error.message} (and cleanup was abandoned: {job.cleanup_error})"
         error = msgspec.structs.replace(error, message=message)
     cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
-    labels = {} if in_list else job.submit.labels
     return JobStatus(
         id=job.submit.job,
         name=job.submit.name,
@@ -136,8 +135,10 @@ def job_status(
         output=job.submit.output,
         submitted_ms=job.submit.submitted_ms,
         finished_ms=job.finished_ms,
-        stages=[_stage_status(state, one, labels.get(name, "")) for name, one in job.stages.items()],
-        counters=dict(sorted(job.counters.items())),
+        stages=[_stage_status(state, job, stage, in_list=in_list) for stage in job.stages.values()],
+        counters=job.tally.sorted_counters(),
+        phases=job.tally.phases({name: stage.spec.kind for name, stage in job.stages.items()}),
+        notes=job.tally.sorted_notes(),
         error=error,
         cleaned_up=job.cleaned_up,
         version=job.version,
@@ -180,10 +181,12 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     )  # fmt: skip
     if len(big_integers.encode(status)) <= bytes_max:
         return status
-    return msgspec.structs.replace(status, counters={OMITTED: len(status.counters)})
+    stages = [msgspec.structs.replace(stage, reruns={}) for stage in status.stages]
+    counters = {OMITTED: len(status.counters)}
+    return msgspec.structs.replace(status, stages=stages, counters=counters, phases={}, notes=JobNotes())
 
 
-def _stage_status(state: MasterState, stage: Stage, label: str) -> StageStatus:
+def _stage_status(state: MasterState, job: JobRecord, stage: Stage, *, in_list: bool) -> StageStatus:
     attempts = dict(stage.ends)
     attempts["started"] = stage.started
     attempts["lost"] = stage.ends.get(EndCause.LOST_WORKER, 0)
@@ -193,7 +196,8 @@ def _stage_status(state: MasterState, stage: Stage, label: str) -> StageStatus:
     if stage.spec.tasks <= CHAINED_MAX:
         running -= sum(map(state.assigned.follows, stage.running.values()))
     spec = stage.spec
-    return StageStatus(
+    tally = job.tally.of_stage(spec.name)
+    status = StageStatus(
         name=spec.name,
         kind=spec.kind,
         tasks=spec.tasks,
@@ -203,7 +207,18 @@ def _stage_status(state: MasterState, stage: Stage, label: str) -> StageStatus:
         run_times=tuple(stage.run_times),
         edges=spec.edges,
         output=spec.output if spec.final else "",
-        label=label,
+        reused=tally.reused,
+        reruns=dict(sorted(tally.reruns.items())),
+    )
+    if in_list:
+        return status
+    return msgspec.structs.replace(
+        status,
+        label=job.submit.labels.get(spec.name, ""),
+        rows=tally.rows,
+        bytes=tally.bytes,
+        input_rows=tally.input_rows,
+        input_bytes=tally.input_bytes,
     )
 
 
@@ -374,7 +389,7 @@ def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: in
     if not job.all_sealed():
         raise Unavailable(f"job {job_id}: not every partition is sealed")
     page, more = _page(_winners_from(state, job, offset), bytes_max)
-    return Winners(page, {} if offset else dict(sorted(without_phases(job.counters).items())), more)
+    return Winners(page, {} if offset else job.tally.sorted_counters(), more)
 
 
 def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[Winner]:

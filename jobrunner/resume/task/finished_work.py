@@ -29,8 +29,7 @@ from jobrunner.formats.binary.whole_files import Files
 from jobrunner.functions.pickling import order_classes
 from jobrunner.functions.random_numbers import drawn_generators
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.client import PREFIX
-from jobrunner.protocol.values import WARNING_PREFIX, OutputFile
+from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import MapDone, MapOutputs, OutputDone, Start
 from jobrunner.resume import records, retention
 from jobrunner.resume.records import Environment, FinishedTask, digest, encode_records
@@ -41,7 +40,7 @@ from jobrunner.runtime.inputs import TaskStorage
 from jobrunner.shuffle.files.blocks import adopt_block, block_file
 from jobrunner.spec import params
 from jobrunner.spec.column_types import is_row_schema, merge_schemas
-from jobrunner.spec.reuse_counters import rerun_counter, reused_counter
+from jobrunner.spec.notes import TEXT_CHARS_MAX
 from jobrunner.spec.settings import ResumeSection
 from jobrunner.storage.urls import is_local
 from jobrunner.system.files import make_directories, open_named, remove_tree
@@ -50,9 +49,8 @@ Done = MapDone | OutputDone
 
 _VARIABLE = "environment variable "
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
-_NOT_KEPT = (PREFIX, WARNING_PREFIX)  # Counters that describe the attempt, not its result.
 _READS_MAX = 100  # A task that asks for more parameters depends on all of them.
-_NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because each reason is a counter.
+_NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because the masters keep every distinct reason.
 _DISTRIBUTION = re.compile(r"(.+?)-(.+)\.(?:dist|egg)-info")
 _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
@@ -120,17 +118,16 @@ class _Attempt(TaskStorage):
 
     def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
         stage = self._start.attempt.stage
-        marks: dict[str, int] = {}
+        rerun_reason = ""
         for find in self._sources():
             try:
                 store, record = find()
-                marks = {reused_counter(stage): 1}
-                done = self._copy(store, record, marks)
+                done = self._copy(store, record)
             except _NotReusable as reason:
-                marks = {rerun_counter(stage, str(reason)): 1}
+                rerun_reason = str(reason)[:TEXT_CHARS_MAX]
             else:
                 self._keep(replace(record, report=done), store)
-                return replace(done, counters=done.counters | marks)
+                return done
         named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with opened_files.observer.observing(
@@ -149,8 +146,8 @@ class _Attempt(TaskStorage):
             doubt=observed.doubt,
         )
         self._keep(record)
-        if marks:
-            return replace(done, counters=done.counters | marks)
+        if rerun_reason:
+            return replace(done, notes=replace(done.notes, rerun_reason=rerun_reason))
         return done
 
     def close(self) -> None:
@@ -243,18 +240,19 @@ class _Attempt(TaskStorage):
 
     # --- copying ---
 
-    def _copy(self, store: Store, record: FinishedTask, marks: dict[str, int]) -> Done:
+    def _copy(self, store: Store, record: FinishedTask) -> Done:
         """Make a record's files the output of this attempt, and return its report. Raises _NotReusable."""
         start = self._start
         report = record.report
         if record.input != self._input():
             raise _NotReusable("a task that they read produced different output")
-        counters = params.with_current_parameters(report.counters, self._plan.params)
-        report = replace(report, attempt=start.attempt, token=start.token, counters=counters)
+        params_read = {name: is_read for name, is_read in report.notes.params_read.items() if name in self._plan.params}
+        notes = replace(report.notes, params_read=params_read, is_reused=True)
+        report = replace(report, attempt=start.attempt, token=start.token, notes=notes)
         if isinstance(report, OutputDone):
             return replace(report, files=self._copy_parts(store, record, report.files))
         if record.block:
-            return replace(report, bytes=self._copy_block(store, record, report, marks))
+            return replace(report, bytes=self._copy_block(store, record, report))
         return report
 
     def _chunks(self, store: Store, name: str) -> Iterator[bytes]:
@@ -263,14 +261,14 @@ class _Attempt(TaskStorage):
                 self._progress()
                 yield chunk
 
-    def _copy_block(self, store: Store, record: FinishedTask, report: MapDone, marks: dict[str, int]) -> int:
+    def _copy_block(self, store: Store, record: FinishedTask, report: MapDone) -> int:
         path = Path(self._block)
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         copy = path.with_suffix(".tmp")
         try:
             with open_named(copy) as file:
                 file.writelines(self._chunks(store, record.block))
-            return adopt_block(copy, path, replace(report, counters=report.counters | marks))
+            return adopt_block(copy, path, report)
         except CorruptData:
             raise _NotReusable("their output is damaged") from None
         finally:
@@ -337,10 +335,9 @@ class _Attempt(TaskStorage):
         if has_block:
             paths.insert(0, self._block)
         names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
-        counters = {name: count for name, count in done.counters.items() if not name.startswith(_NOT_KEPT)}
-        in_source = replace(
-            record, run=resume.run, environment=self._environment.id, report=replace(done, counters=counters)
-        )
+        # These notes describe the attempt, not its result.
+        notes = replace(done.notes, phase_us={}, phase_bytes={}, warnings=(), is_reused=False)
+        in_source = replace(record, run=resume.run, environment=self._environment.id, report=replace(done, notes=notes))
         if has_block:
             own = replace(in_source, block=names[0], parts=tuple(names[1:]))
         else:

@@ -28,9 +28,9 @@ from typing import Any
 import jobrunner
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.functions.random_numbers import importing_in_task
-from jobrunner.protocol.values import WARNING_PREFIX
 from jobrunner.shipping.bundle import Bundle, ModuleSource
 from jobrunner.shipping.loading import audit
+from jobrunner.spec.notes import TEXT_CHARS_MAX
 
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
@@ -126,8 +126,7 @@ def _holds_data(path: str) -> bool:
 _WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
 _ON_ERROR = "__jobrunner_skip__"
 _WARNINGS_MAX = 3  # Per module. Later errors usually follow from the first.
-_COUNTER_CHARS_MAX = 200
-import_warnings: dict[str, int] = {}  # As counters.
+import_warnings: set[str] = set()
 
 
 def serve_modules(bundle: Bundle) -> None:
@@ -210,10 +209,10 @@ class _BundleLoader(SourceFileLoader):
 
 
 def warn(message: str, detail: str = "") -> None:
-    """Log a warning about the import. The submitter gets `message` through the counters of each task."""
+    """Log a warning about the import. The submitter gets `message` through the notes of each task."""
     print(f"jobrunner: {message}" + (f": {detail}" if detail else ""), file=sys.stderr)
     if len(import_warnings) < _WARNINGS_MAX:
-        import_warnings[(WARNING_PREFIX + message)[:_COUNTER_CHARS_MAX]] = 1
+        import_warnings.add(message[:TEXT_CHARS_MAX])
 
 
 def _may_change_files(statement: ast.stmt) -> bool:

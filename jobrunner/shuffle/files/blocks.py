@@ -29,6 +29,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.protocol.worker import BlockOffer, MapDone
+from jobrunner.spec.notes import AttemptNotes, TallyFunction, empty_tally
 from jobrunner.system.files import open_named
 
 SUFFIX = ".jrb"
@@ -53,6 +54,7 @@ class BlockIndex(msgspec.Struct, frozen=True, array_like=True):
     counters: dict[str, int] = {}  # The map's counters, in case the worker exits before reporting them.
     input_digest: int = 0  # For a merge task: the digest of the map outputs that it read.
     peaks: list[int] = []  # Size of the partition's largest batch, which a reader holds in memory.
+    notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)  # Like `counters`.
 
 
 _decoder = msgspec.msgpack.Decoder(BlockIndex)
@@ -131,10 +133,11 @@ class PartitionFile:
         attempt: AttemptId,
         token: Token,
         digest: int,
-        counters: dict[str, int] | None = None,
+        tally: TallyFunction = empty_tally,
         input_digest: int = 0,
     ) -> int:
         """Append the index, rename the file to `path` and return its size in bytes."""
+        counters, notes = tally()
         index = BlockIndex(
             attempt=attempt,
             token=token,
@@ -143,9 +146,10 @@ class PartitionFile:
             lengths=self.lengths,
             rows=self.rows,
             checksums=self.checksums,
-            counters=counters or {},
+            counters=counters,
             input_digest=input_digest,
             peaks=self.peaks,
+            notes=notes,
         )
         size = self._position + self._file.write(_encode_index(index, self._position))
         self._file.close()
@@ -171,7 +175,9 @@ def adopt_block(copy: Path, path: Path, report: MapDone) -> int:
         raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
     for partition in range(len(index.lengths)):
         check_partition(copy, index, partition)
-    index = msgspec.structs.replace(index, attempt=report.attempt, token=report.token, counters=report.counters)
+    index = msgspec.structs.replace(
+        index, attempt=report.attempt, token=report.token, counters=report.counters, notes=report.notes
+    )
     with open(copy, "r+b") as file:
         end = file.seek(index.offsets[-1] + index.lengths[-1])
         index_bytes = file.write(_encode_index(index, end))
@@ -291,6 +297,7 @@ def _offer(root: Path, path: Path) -> BlockOffer | None:
         rows=sum(index.rows),
         bytes=path.stat().st_size,
         counters=index.counters,
+        notes=index.notes,
         input_digest=index.input_digest,
         weights=Weights(heaviest_partitions(index.lengths, index.rows)),
     )

@@ -54,6 +54,7 @@ from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_ro
 from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.shuffle.timing import phase, phased
+from jobrunner.spec.notes import TallyFunction, empty_tally
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.system.files import make_directories
 
@@ -334,13 +335,13 @@ class MapOutputWriter:
 
     def finish(
         self,
-        counters: Callable[[], dict[str, int]] = dict,
+        tally: TallyFunction = empty_tally,
         input_digest: int = 0,
         side_partitions: Sequence[Iterable[pa.RecordBatch]] = (),
     ) -> BlockSummary:
         """Merge all rows into the block file and rename it into place. The file is not synced.
 
-        The file also stores `input_digest` and the counters; `counters` is called after all user code has run.
+        The file also stores `input_digest` and the result of `tally`, which is called after all user code has run.
         `side_partitions`, each given as sorted batches, follow the reducers' partitions and are not in the digest.
         """
         self.end()
@@ -352,11 +353,11 @@ class MapOutputWriter:
             with phase("combine"):
                 self._held = [fold_rows(concat_rows(self._held), reducer)]
         with phase("write"):
-            return self._write(counters, input_digest, side_partitions)
+            return self._write(tally, input_digest, side_partitions)
 
     def _write(
         self,
-        counters: Callable[[], dict[str, int]],
+        tally: TallyFunction,
         input_digest: int,
         side_partitions: Sequence[Iterable[pa.RecordBatch]],
     ) -> BlockSummary:
@@ -378,7 +379,7 @@ class MapOutputWriter:
             attempt=self._attempt,
             token=self._token,
             input_digest=input_digest,
-            counters=counters,
+            tally=tally,
             side_partitions=side_partitions,
             digest=digest,
         )
@@ -409,16 +410,16 @@ def write_block(
     attempt: AttemptId,
     token: Token,
     input_digest: int,
-    counters: Callable[[], dict[str, int]] = dict,
+    tally: TallyFunction = empty_tally,
 ) -> BlockSummary:
     """Write sorted batches as a single-partition block file. If there are no rows, write nothing and return NO_ROWS.
 
-    `counters` is called after the last batch.
+    `tally` is called after the last batch.
     """
     first = next(batches, None)
     if first is None:
         return NO_ROWS
-    return write_partitions(path, [chain((first,), batches)], plan, attempt, token, input_digest, counters)
+    return write_partitions(path, [chain((first,), batches)], plan, attempt, token, input_digest, tally)
 
 
 def write_partitions(
@@ -428,12 +429,12 @@ def write_partitions(
     attempt: AttemptId,
     token: Token,
     input_digest: int,
-    counters: Callable[[], dict[str, int]],
+    tally: TallyFunction,
     *,
     side_partitions: Iterable[Iterable[pa.RecordBatch]] = (),
     digest: int | None = None,
 ) -> BlockSummary:
-    """Write a block file, given the sorted batches of each partition. `counters` is called after the last batch.
+    """Write a block file, given the sorted batches of each partition. `tally` is called after the last batch.
 
     `side_partitions` come last, and have no part in the digest and the weights. Pass the `digest` if it is known.
     """
@@ -449,9 +450,7 @@ def write_partitions(
             write_partition(file, batches, plan)
         if digest is None:
             digest = computed.value
-        size = file.publish(
-            path, attempt=attempt, token=token, digest=digest, counters=counters(), input_digest=input_digest
-        )
+        size = file.publish(path, attempt=attempt, token=token, digest=digest, tally=tally, input_digest=input_digest)
     return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=0, weights=weights)
 
 

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, parse_job_id, parse_path
-from jobrunner.protocol.client import PREFIX
+from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
@@ -29,6 +29,7 @@ from jobrunner.rpc.transfer import send_file
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.blocks import PATH
 from jobrunner.shuffle.map_side.block_server import blocks_handler
+from jobrunner.spec.notes import add_counts
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.daemon.finished_server import serve_finished
 from jobrunner.worker.directory import AgentConfig
@@ -41,7 +42,8 @@ class WorkerTotals:
     def __init__(self) -> None:
         self.session_began = 0.0  # Unix seconds. The worker gets a new session whenever its session expires.
         self.served_bytes = 0  # Bytes of map output served.
-        self.phases: dict[str, int] = {}  # Microseconds and bytes, by phase counter name without PREFIX.
+        self.phase_us: dict[TaskKind, dict[str, int]] = {}  # By kind and phase, as in AttemptNotes.
+        self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
         self.lost_inputs: dict[str, int] = {}  # Attempts that could not read map output, by LossKind.
 
     def begin_session(self) -> None:
@@ -55,10 +57,9 @@ class WorkerTotals:
         if isinstance(message, ipc.LostInput):
             self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
         elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
-            for name, count in message.report.counters.items():
-                if name.startswith(PREFIX):
-                    name = name.removeprefix(PREFIX)
-                    self.phases[name] = self.phases.get(name, 0) + count
+            notes = message.report.notes
+            add_counts(self.phase_us.setdefault(message.kind, {}), notes.phase_us)
+            add_counts(self.phase_bytes.setdefault(message.kind, {}), notes.phase_bytes)
 
 
 logger = logging.getLogger(__name__)

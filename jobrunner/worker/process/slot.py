@@ -127,7 +127,7 @@ class SlotProcess:
             finally:
                 self._memory_bytes = 0
             run_us = int((time.perf_counter() - started) * 1_000_000)
-            return ipc.Finished(_measured(report, run_us), run_us, self._spent)
+            return ipc.Finished(_measured(report, run_us), run.start.kind, run_us, self._spent)
         except LostOutput as error:
             return ipc.LostInput(run.start.token, list(error.lost), error.kind, str(error))
         except BaseException as error:
@@ -136,7 +136,7 @@ class SlotProcess:
                 failed = msgspec.structs.replace(failed, record="")
             if failed.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
                 failed = msgspec.structs.replace(failed, denials=self._explain(run.start, original_error(error)))
-            return ipc.Finished(failed)
+            return ipc.Finished(failed, run.start.kind)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
         """Return the inaccessible paths that explain an attempt's failure, if any."""

@@ -61,6 +61,7 @@ from jobrunner.protocol.values import (
     Weights,
     WorkerLoad,
 )
+from jobrunner.spec.notes import AttemptNotes
 from jobrunner.spec.plan_values import DataHost
 from jobrunner.web.access.authorization import Caller, WebRole
 from jobrunner.web.api import rest
@@ -156,7 +157,8 @@ class HonestPeers:
         stage = job.stage(attempt.stage)
         assert stage is not None
         inputs, digest = job.inputs_of(stage, attempt.partition), 0  # Every output has the digest 0.
-        counters = {"n": rng.choice((1, 2**64 - 1, -(2**63))), "jobrunner.phase.map.read.us": 5}
+        counters = {"n": rng.choice((1, 2**64 - 1, -(2**63)))}
+        notes = AttemptNotes(phase_us={"read": 5}, warnings=("odd",), params_read={"p": True}, bad_records={"/in": 1})
         weights = Weights((PartitionWeight(0, 900, 9), PartitionWeight(1, 10, 1)), (KeyWeight("'a'", 9),))
         item: worker.Ended
         if rng.random() < 0.1:
@@ -172,12 +174,12 @@ class HonestPeers:
         elif stage.spec.final:
             schema = rng.choice(("", '["int","str"]', '["null","str"]'))
             files = [OutputFile(stage.spec.output, f"part-{attempt.partition}", 1, 10, "crc32:0", schema=schema)]
-            item = worker.OutputDone(attempt, token, files, digest, counters, ran_ms=20)
+            item = worker.OutputDone(attempt, token, files, digest, counters, ran_ms=20, notes=notes)
         elif rng.random() < 0.1:
-            block = worker.BlockOffer(attempt, token, digest, 10, 910, counters, weights=weights)
+            block = worker.BlockOffer(attempt, token, digest, 10, 910, counters, weights=weights, notes=notes)
             return worker.OfferBlocks(running.session, [block])
         else:
-            item = worker.MapDone(attempt, token, digest, 10, 910, counters, weights=weights, ran_ms=20)
+            item = worker.MapDone(attempt, token, digest, 10, 910, counters, weights=weights, ran_ms=20, notes=notes)
         return worker.Report(running.session, [item], 20_000)
 
     def _lock(self) -> msgspec.Struct:

@@ -33,8 +33,8 @@ TEXTS = (
     "[", "*" * 50 + "x", "[z-a]", '"\\', "\ud800", "\udcff", "\U0010ffff" * 300, "é" * 1_024,
     "x" * 70_000, "x" * 700_000,
     "setup", "publish", "cleanup", "map-parts", "reduce-parts", "done", "refused", "withdrawn", "published",
-    "jobrunner.phase.", "jobrunner.phase.a.b.c.d", "jobrunner.phase.map.read.us", "input.bad_records",
-    "input.bad_records: x", "output:/out", "j-", "j-" + "z" * 26, "0" * 32, "[::1", "host:99999", "127.0.0.1:1",
+    "jobrunner.omitted", "input.records", "input.bad_records",
+    "output:/out", "j-", "j-" + "z" * 26, "0" * 32, "[::1", "host:99999", "127.0.0.1:1",
     "etcd://127.0.0.1:1/x", "s3://", "http://[",
 )  # fmt: skip
 BYTES = (b"", b"\0", b"\xff" * 100, b"x" * 70_000, zlib.compress(b"\x91" * 100_000))

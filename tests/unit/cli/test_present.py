@@ -51,6 +51,7 @@ def test_status_json_matches_contract() -> None:
                 "edges": [],
                 "output": None,
                 "reused": 0,
+                "reruns": {},
                 "label": None,
                 "rows": None,
                 "bytes": None,
@@ -61,6 +62,7 @@ def test_status_json_matches_contract() -> None:
         "skew": None,
         "counters": {"lines": 5},
         "phases": {},
+        "notes": {"warnings": {}, "params_read": {}, "params_unset": {}, "bad_records": {}, "undecodable_lines": {}},
         "error": {
             "kind": "exception",
             "message": "ValueError: bad line",

@@ -109,12 +109,12 @@ def test_undecodable_names_stay_distinct_and_round_trip(tmp_path: Path) -> None:
     """Replacing the bytes would merge three customers into one."""
     data = b"M\xfcller\nM\xf6ller\nM\xe4ller\nMuller\n"
     (tmp_path / "x").write_bytes(data)
-    counters = {UNDECODABLE.total: 0}
+    counters = {UNDECODABLE: 0}
     names = read(tmp_path / "x", counters=counters)
     assert len(set(names)) == 4
     assert "".join(f"{name}\n" for name in names).encode("utf-8", "surrogateescape") == data
     assert encode_text(names[0]) == b"M\xfcller"
-    assert counters[UNDECODABLE.total] == 3
+    assert counters[UNDECODABLE] == 3
 
 
 def test_utf16_with_lone_surrogate_or_truncated_character_is_read(tmp_path: Path) -> None:

@@ -78,10 +78,10 @@ def test_ranges_covering_file_yield_each_line_exactly_once(parts: list[bytes], c
 def test_undecodable_lines_are_replaced_and_counted(tmp_path: Path) -> None:
     path = tmp_path / "x"
     path.write_bytes(b"good\nb\xffd\xfe\n\xc3\nfine\xc3\xa9")
-    counters = {UNDECODABLE.total: 1}
+    counters = {UNDECODABLE: 1}
     got = [line for chunk in reader(path, counters=counters) for line in chunk]
     assert got == ["good", "b\ufffdd\ufffd", "\ufffd", "fineé"]
-    assert counters == {UNDECODABLE.total: 3, UNDECODABLE.name(str(path)): 2}
+    assert counters == {UNDECODABLE: 3}
 
 
 def test_strict_error_reports_byte(tmp_path: Path) -> None:

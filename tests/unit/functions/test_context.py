@@ -50,7 +50,7 @@ def test_counter_rejects_fraction_assigned_to_its_value() -> None:
         run_inline(Job(map=lambda line: setattr(counter("waited"), "value", 0.5)), ["a"])
 
 
-@pytest.mark.parametrize("name", [404, None, b"a", ["a"], "K\udcf6ln", "input.records", "input.bad_records: a.txt"])
+@pytest.mark.parametrize("name", [404, None, b"a", ["a"], "K\udcf6ln", "input.records", "input.bad_records"])
 def test_counter_rejects_non_string_or_reserved_name(name: Any) -> None:
     with pytest.raises(SpecError, match=r"^counter "):
         counted(name, 1)

@@ -58,7 +58,7 @@ def fail_in_reduce(project: Project, *edits: str, **options: object) -> None:
 
 
 def rejections(outcome: Outcome) -> str:
-    return " ".join(name for name in outcome.counters if name.startswith("jobrunner.rerun."))
+    return " ".join(outcome.rerun_reasons)
 
 
 def test_fixed_reducer_keeps_map_output_and_its_counters(project: Project, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,8 +1,7 @@
 """Measuring and reporting the phases of an attempt."""
 
 from jobrunner.cli.output.present import status_text
-from jobrunner.protocol.client import JobState, phases_of, without_phases
-from jobrunner.protocol.views import PhaseView, job_view
+from jobrunner.protocol.client import JobState, PhaseTotals
 from jobrunner.shuffle.timing import Stopwatch
 from tests.support.cli_fakes import status_of
 
@@ -26,17 +25,13 @@ def test_phases_partition_elapsed_time() -> None:
     watch.switch(before)
     clock.now = 8_000_000
     watch.moved("read", 100)
-    counters = watch.counters("map")
-    assert phases_of(counters) == {"map": {"map": {"us": 6_000}, "read": {"us": 2_000, "bytes": 100}}}
+    assert watch.spent_us() == {"map": 6_000, "read": 2_000}
+    assert watch.moved_bytes() == {"read": 100}
     watch.begin("fetch")
-    assert watch.counters("reduce") == {}
+    assert watch.spent_us() == watch.moved_bytes() == {}
 
 
-def test_phases_are_reported_separately_from_counters() -> None:
-    """Otherwise scripts that compare the counters of two runs would always find differences."""
+def test_status_shows_phases() -> None:
     status = status_of(JobState.COMMITTED)
-    status.counters.update({"jobrunner.phase.map.read.us": 2_500_000, "jobrunner.phase.map.read.bytes": 10})
-    shown = job_view(status)
-    assert shown.counters == {"lines": 5} == without_phases(status.counters)
-    assert shown.phases == {"map": {"read": PhaseView(2.5, 10)}}
+    status.phases["map"] = {"read": PhaseTotals(2.5, 10)}
     assert "seconds    map: read 2.5" in status_text(status)

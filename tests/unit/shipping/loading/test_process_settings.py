@@ -36,6 +36,6 @@ def test_nothing_is_shipped_if_the_initial_environment_is_unknown(monkeypatch: p
 
 
 def test_missing_locale_triggers_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr("jobrunner.shipping.loading.importing.import_warnings", {})
+    monkeypatch.setattr("jobrunner.shipping.loading.importing.import_warnings", set())
     apply_settings({"locale": {"LC_TIME": "xx_XX.UTF-8"}})
     assert "locale xx_XX.UTF-8 is not installed" in capsys.readouterr().err

@@ -13,6 +13,7 @@ from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.protocol.worker import BlockOffer
 from jobrunner.shuffle.files.blocks import PartitionFile, block_path, check_partition, read_index, read_partition_bytes
 from jobrunner.shuffle.files.blocks import scan_blocks as scan
+from jobrunner.spec.notes import AttemptNotes
 
 ATTEMPT = AttemptId(JobId("j-x"), StageName("map"), 3, 1)
 TOKEN = Token(99)
@@ -26,7 +27,7 @@ def make(root: Path, attempt: AttemptId = ATTEMPT, token: Token = TOKEN) -> Path
             file.begin()
             file.write(data)
             file.end(len(data))
-        file.publish(path, attempt=attempt, token=token, digest=7, counters={"m": 3})
+        file.publish(path, attempt=attempt, token=token, digest=7, tally=lambda: ({"m": 3}, AttemptNotes()))
     return path
 
 

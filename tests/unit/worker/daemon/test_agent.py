@@ -16,7 +16,6 @@ from jobrunner.errors import SpecError
 from jobrunner.functions.context import counter, param, task
 from jobrunner.functions.reducers import Count, Each, Sum
 from jobrunner.ids import SessionId
-from jobrunner.protocol.client import without_phases
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
@@ -60,7 +59,7 @@ def test_word_count_from_setup_to_output(tmp_path: Path, fork_server: ForkServer
             assert isinstance(set_up, CommitTaskDone) and set_up.outcome == "done"
             maps = await asyncio.gather(master.do(job, TaskKind.MAP, 0), master.do(job, TaskKind.MAP, 1))
             assert all(isinstance(done, MapDone) for done in maps)
-            counted = without_phases(maps[0].counters) if isinstance(maps[0], MapDone) else {}
+            counted = maps[0].counters if isinstance(maps[0], MapDone) else {}
             assert counted == {"input.records": 2, "input.bytes": 6, "map.output_records": 3}
             reduces = [await master.do(job, TaskKind.REDUCE, number, version=1) for number in (0, 1)]
             text = "".join(sealed_text(job, done) for done in reduces)
@@ -649,7 +648,7 @@ def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
             await until(lambda: master.offered, "an offer")
             assert isinstance(done, MapDone) and done.counters["input.records"] == 1
             found = [(block.token, block.counters) for block in master.offered[0].blocks]
-            assert found == [(done.token, without_phases(done.counters))]
+            assert found == [(done.token, done.counters)]
             again = cluster.job(StepCode(words, Sum()), ["c\n"])
             assert isinstance(await master.do(again, TaskKind.MAP), MapDone)
 

@@ -1,0 +1,143 @@
+"""The sums of the counters and notes of a job's finished tasks. Masters and inline runs keep the same tally.
+
+A *suspicion* is a mistake that no single task can prove, such as a field name that none of its records has. Any task
+may raise it. A task of the same stage may refute it, and so may one of a parallel stage, such as another branch of a
+union. Once all these stages are complete, a suspicion that stands fails the job.
+
+The tally is replicated state, so it depends only on the order of the reports.
+"""
+
+from collections.abc import Container, Iterable, Mapping
+
+import msgspec
+
+from jobrunner.protocol.client import JobNotes, PhaseTotals
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import BlockOffer, MapDone, OutputDone
+from jobrunner.spec.file_counts import JOB_FILES_MAX, count_file, too_many_bad_records
+from jobrunner.spec.notes import AttemptNotes, add_counts
+
+
+class StageTally(msgspec.Struct, array_like=True):
+    """The sums over the finished tasks of one stage. `StageStatus` describes the fields that it shows."""
+
+    rows: int = 0
+    bytes: int = 0
+    input_rows: int = 0
+    input_bytes: int = 0
+    reused: int = 0
+    reruns: dict[str, int] = {}
+    phase_us: dict[str, int] = {}
+    phase_bytes: dict[str, int] = {}
+    suspected: dict[str, str] = {}  # As in AttemptNotes.
+    refuted: dict[str, None] = {}  # An ordered set.
+
+    def add(self, report: MapDone | OutputDone | BlockOffer) -> None:
+        if isinstance(report, OutputDone):
+            self.rows += sum(file.records for file in report.files)
+            self.bytes += sum(file.bytes for file in report.files)
+        else:
+            self.rows += report.rows
+            self.bytes += report.bytes
+        self.input_rows += report.counters.get("input.records", 0)
+        self.input_bytes += report.counters.get("input.bytes", 0)
+        notes = report.notes
+        add_counts(self.phase_us, notes.phase_us)
+        add_counts(self.phase_bytes, notes.phase_bytes)
+        if notes.is_reused:
+            self.reused += 1
+        if notes.rerun_reason:
+            add_counts(self.reruns, {notes.rerun_reason: 1})
+        for message, detail in notes.suspected.items():
+            # With the greatest detail, the error does not depend on which task finishes first.
+            self.suspected[message] = max(detail, self.suspected.get(message, ""))
+        for message in notes.refuted:
+            self.refuted[message] = None
+
+    def count_names(self) -> int:
+        return len(self.reruns) + len(self.phase_us) + len(self.phase_bytes) + len(self.suspected) + len(self.refuted)
+
+
+class JobTally(msgspec.Struct, array_like=True):
+    """The sums over the finished tasks of a job. Each task must be added only once."""
+
+    counters: dict[str, int] = {}
+    notes: JobNotes = msgspec.field(default_factory=JobNotes)
+    stages: dict[str, StageTally] = {}  # Only stages with a finished task.
+
+    def add(self, report: MapDone | OutputDone | BlockOffer) -> bool:
+        """Add a finished task. Return whether the tally has new names, and so may have outgrown a limit."""
+        stage = self.stages.get(report.attempt.stage)
+        if stage is None:
+            stage = self.stages[report.attempt.stage] = StageTally()
+        names = self._count_names() + stage.count_names()
+        add_counts(self.counters, report.counters)
+        self._add_notes(report.notes)
+        stage.add(report)
+        return self._count_names() + stage.count_names() > names
+
+    def _add_notes(self, notes: AttemptNotes) -> None:
+        totals = self.notes
+        for warning in notes.warnings:
+            add_counts(totals.warnings, {warning: 1})
+        for name, is_read in notes.params_read.items():
+            totals.params_read[name] = is_read or totals.params_read.get(name, False)
+        for name in notes.params_unset:
+            add_counts(totals.params_unset, {name: 1})
+        for file, count in notes.bad_records.items():
+            count_file(totals.bad_records, file, count, files_max=JOB_FILES_MAX)
+        for file, count in notes.undecodable_lines.items():
+            count_file(totals.undecodable_lines, file, count, files_max=JOB_FILES_MAX)
+
+    def _count_names(self) -> int:
+        return len(self.counters) + sum(map(len, msgspec.structs.astuple(self.notes)))
+
+    def of_stage(self, name: str) -> StageTally:
+        return self.stages.get(name) or StageTally()
+
+    def sorted_counters(self) -> dict[str, int]:
+        return dict(sorted(self.counters.items()))
+
+    def sorted_notes(self) -> JobNotes:
+        """Return a copy of the notes, with each dict in the order of its keys."""
+        return JobNotes(*(dict(sorted(by_name.items())) for by_name in msgspec.structs.astuple(self.notes)))
+
+    def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
+        """Return the totals by task kind and phase, given the kind of each stage."""
+        by_kind: dict[str, StageTally] = {}
+        for name, stage in self.stages.items():
+            total = by_kind.setdefault(kinds[name].value, StageTally())
+            add_counts(total.phase_us, stage.phase_us)
+            add_counts(total.phase_bytes, stage.phase_bytes)
+        return {kind: phases for kind in sorted(by_kind) if (phases := _phases(by_kind[kind]))}
+
+    def bad_records_error(self, allowed: int) -> str:
+        """Return an error message if the job has skipped more than `allowed` records, otherwise ""."""
+        return too_many_bad_records(self.counters, self.notes.bad_records, allowed)
+
+    def confirmed_suspicion(
+        self, parents: Mapping[str, Iterable[str]], complete: Container[str]
+    ) -> tuple[str, str] | None:
+        """Return a stage and the error message for a suspicion that can no longer be refuted, if there is one.
+
+        `parents` has the sources of each stage's edges, in topological order.
+        """
+        suspecting = [name for name, stage in self.stages.items() if stage.suspected]
+        if not suspecting:
+            return None
+        ancestors: dict[str, set[str]] = {}
+        for name, sources in parents.items():
+            ancestors[name] = set(sources).union(*(ancestors[source] for source in sources))
+        for name in sorted(suspecting, reverse=True):
+            parallel = [other for other in parents if other not in ancestors[name] and name not in ancestors[other]]
+            if not all(other in complete for other in parallel):
+                continue
+            for message, detail in sorted(self.stages[name].suspected.items(), reverse=True):
+                if not any(message in self.of_stage(other).refuted for other in parallel):
+                    return name, message + detail
+        return None
+
+
+def _phases(total: StageTally) -> dict[str, PhaseTotals]:
+    names = sorted(total.phase_us | total.phase_bytes)
+    return {name: PhaseTotals(total.phase_us.get(name, 0) / 1e6, total.phase_bytes.get(name)) for name in names}

@@ -1,0 +1,42 @@
+"""What an attempt reports besides its counters: timings, warnings, suspicions, parameters, reuse and bad input.
+
+    Task, Stopwatch, BadRecords ──► AttemptNotes ──► the attempt's report ──► protocol.tally.JobTally ──► JobStatus
+
+Every report is in the replicated log, so each field has a limit, and an empty one takes no space.
+"""
+
+from collections.abc import Callable, Mapping, MutableMapping
+
+import msgspec
+
+TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun.
+
+
+class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The notes of a finished attempt."""
+
+    phase_us: dict[str, int] = {}  # See shuffle/timing.py.
+    phase_bytes: dict[str, int] = {}
+    warnings: tuple[str, ...] = ()  # For the submitter.
+    params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.
+    params_unset: tuple[str, ...] = ()  # Parameters that the attempt asked for, but that the job does not have.
+    suspected: dict[str, str] = {}  # The message of each suspicion, and a detail to append. See protocol/tally.py.
+    refuted: tuple[str, ...] = ()
+    bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
+    undecodable_lines: dict[str, int] = {}
+    is_reused: bool = False  # The output is a copy of finished work.
+    rerun_reason: str = ""  # Why the attempt could not use the finished work that it was meant to copy.
+
+
+# Returns an attempt's counters and notes. It is called once all user code has run, which may be during the last write.
+TallyFunction = Callable[[], tuple[dict[str, int], AttemptNotes]]
+
+
+def empty_tally() -> tuple[dict[str, int], AttemptNotes]:
+    """The TallyFunction of an attempt that runs no user code."""
+    return {}, AttemptNotes()
+
+
+def add_counts(totals: MutableMapping[str, int], counts: Mapping[str, int]) -> None:
+    for name, count in counts.items():
+        totals[name] = totals.get(name, 0) + count
