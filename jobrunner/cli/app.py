@@ -48,7 +48,8 @@ class ErrorReportingGroup(TyperGroup):
             report(SpecError(str(error)))
             raise typer.Exit(SpecError.exit_status) from None
         except KeyboardInterrupt as interrupt:
-            print(f"jobrunner: {interrupt.args[0] if interrupt.args else 'interrupted'}", file=sys.stderr)
+            message = str(interrupt) or "interrupted"
+            print(f"jobrunner: {message}", file=sys.stderr)
             _print_notes(interrupt)
             raise typer.Exit(INTERRUPTED) from None
 
@@ -164,26 +165,30 @@ def make_app(only: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_options)
-    for name in (only,) if only else _COMMANDS:
-        module, _, attribute = _COMMANDS[name].partition(".")
+    for name, path in _COMMANDS.items():
+        if only and name != only:
+            continue
+        module, _, attribute = path.partition(".")
         command = getattr(import_module(f"jobrunner.cli.commands.{module}"), attribute)
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
+        elif name == "streaming":
+            app.command(name, context_settings=_FOREIGN_OPTIONS)(command)
+        elif name == "mrjob":
+            app.command(name, cls=_ScriptCommand)(command)
         else:
-            parsing = None
-            if name == "streaming":
-                parsing = _FOREIGN_OPTIONS
-            kind = _ScriptCommand if name == "mrjob" else None
-            app.command(name, cls=kind, context_settings=parsing)(command)
+            app.command(name)(command)
     return app
 
 
 def run_app() -> None:
     """Run the command in sys.argv and exit."""
-    requested = sys.argv[1] if len(sys.argv) > 1 else ""
+    requested = ""
+    if len(sys.argv) > 1 and sys.argv[1] in _COMMANDS:
+        requested = sys.argv[1]
     try:
         with gc_paused():
-            app = make_app(requested if requested in _COMMANDS else "")
+            app = make_app(requested)
         app()
     finally:
         gc.freeze()  # Skip the garbage collection of all imported modules at exit.

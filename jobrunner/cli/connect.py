@@ -43,6 +43,16 @@ class ClusterAddress(msgspec.Struct, frozen=True):
     certificates: "Certificates | None" = None
     timeout_s: float = 0.0  # For requests to single daemons. `with_settings` sets it and the certificates.
 
+    @property
+    def settings_file(self) -> Path | None:
+        """The cluster's settings, if its directory is known and has them."""
+        if self.directory is None:
+            return None
+        file = self.directory / "cluster.toml"
+        if not file.is_file():
+            return None
+        return file
+
     def with_settings(self, settings: Settings) -> "ClusterAddress":
         """Return the address with which `from_daemon` can reach a cluster that has these settings."""
         from jobrunner.rpc.tls import certificates_of
@@ -55,58 +65,45 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home
     """Locate the cluster. Raises SpecError if the cluster or its token is not found."""
     from jobrunner.client.client import parse_addresses
 
-    environ = os.environ if environ is None else environ
+    if environ is None:
+        environ = os.environ
     directory = where.directory
-    addresses = where.cluster or (environ.get("JOBRUNNER_CLUSTER") if directory is None else None)
-    named = None
-    if addresses:
-        named = parse_addresses(addresses)
-    token_file = where.token_file or (Path(text) if (text := environ.get(TOKEN_FILE)) else None)
-    if directory is None and (not addresses or token_file is None) and home.is_dir():
+    given = where.cluster
+    if not given and directory is None:
+        given = environ.get("JOBRUNNER_CLUSTER")
+    addresses: tuple[str, ...] = ()
+    if given:
+        addresses = parse_addresses(given)
+    token_file = where.token_file
+    if token_file is None and environ.get(TOKEN_FILE):
+        token_file = Path(environ[TOKEN_FILE])
+    needs_directory = not addresses or token_file is None
+    if directory is None and needs_directory and home.is_dir():
         directory = home
-    if not addresses and directory is None:
+    if directory is not None:
+        found = _read_directory(directory)
+        token = found.token
+        if token_file is not None:
+            token = read_token(token_file)
+        return msgspec.structs.replace(found, addresses=addresses or found.addresses, token=token)
+    if not addresses:
         raise SpecError(
             "no cluster: pass --cluster host:port,... or --dir DIR, set JOBRUNNER_CLUSTER, "
             f"or start one here with `jobrunner cluster up` (there is no {home})"
         )
-    if addresses and directory is None and token_file is None:
+    if token_file is None:
         raise SpecError(f"no token: pass --token-file FILE or --dir DIR, or set {TOKEN_FILE}")
-    from_directory = None
-    if directory:
-        from_directory = _read_directory(directory)
-    if token_file is not None:
-        token = read_token(token_file)
-        if from_directory:
-            cluster_id = from_directory.cluster_id
-        else:
-            cluster_id = _cluster_id_beside(token_file)
-    else:
-        assert from_directory is not None
-        token = from_directory.token
-        cluster_id = from_directory.cluster_id
-    if named:
-        return ClusterAddress(named, cluster_id, token, directory)
-    assert from_directory is not None
-    return ClusterAddress(from_directory.addresses, cluster_id, token, directory)
+    token = read_token(token_file)
+    return ClusterAddress(addresses, cluster_id=_cluster_id_beside(token_file), token=token, directory=None)
 
 
 def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> "Client":
-    """Return a client for the cluster, with its `client_settings`."""
+    """Return a client for the cluster, with the settings in `config` or else in its directory. Raises SpecError."""
     from jobrunner.client.client import Client
 
     located = locate(where)
-    settings = client_settings(where, config=config, sets=sets)
-    client = Client(located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings)
-    client.connection.options = where.arguments().strip()
-    return client
-
-
-def client_settings(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> Settings:
-    """Load settings from `config` or else the cluster directory. Raises SpecError."""
-    directory = locate(where).directory
-    if config is None and directory and (directory / "cluster.toml").is_file():
-        config = directory / "cluster.toml"
-    return settings_of(where, config=config, sets=sets)
+    settings = settings_of(where, config=config or located.settings_file, sets=sets)
+    return Client(located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings)
 
 
 def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:
@@ -161,14 +158,14 @@ def open_at_daemon(located: ClusterAddress, address: str, path: str) -> BinaryIO
 
     if not address:
         raise OSError("no worker")
-    scheme = "https" if located.certificates else "http"
-    request = urllib.request.Request(
-        f"{scheme}://{address}{path}", headers={"Authorization": f"Bearer {located.token}"}
-    )
+    scheme = "http"
     # Bypass proxies, which would see the token.
     handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
     if located.certificates:
+        scheme = "https"
         handlers.append(urllib.request.HTTPSHandler(context=client_context(located.certificates)))
     opener = urllib.request.build_opener(*handlers)
+    headers = {"Authorization": f"Bearer {located.token}"}
+    request = urllib.request.Request(f"{scheme}://{address}{path}", headers=headers)
     response: BinaryIO = opener.open(request, timeout=located.timeout_s)
     return response

@@ -167,12 +167,11 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
     """
     options = {name: option for name, option in declared(group).items() if option.kind.json_type is not None}
     overrides = _parameters(_job_overrides)
-    parameters = [
-        _run_option(
-            name, option, optional.get(name, option.default_text), is_required(group, name) and name not in optional
-        )
-        for name, option in options.items()
-    ]
+    parameters = []
+    for name, option in options.items():
+        default_text = optional.get(name, option.default_text)
+        required = is_required(group, name) and name not in optional
+        parameters.append(_run_option(name, option, default_text, required=required))
 
     def make(*, target: str, inputs: list[str] | None, **values: Any) -> JobArguments:
         values["input"] = [*(inputs or ()), *(values["input"] or ())]
@@ -193,22 +192,25 @@ def takes_options_of(other: Command, *, without: Container[str]) -> Callable[[Co
     return lambda command: _add_options(command, "options", dict, after=after)
 
 
-def _run_option(name: str, option: Option, default_text: str, required: bool) -> inspect.Parameter:
+def _run_option(name: str, option: Option, default_text: str, *, required: bool) -> inspect.Parameter:
     """Return the Typer parameter for a run option. Its value is None if the option is not given."""
     json_type = option.kind.json_type
     if get_origin(json_type) is Annotated:
-        plain = get_args(json_type)[0]
-    else:
-        plain = json_type
-    is_repeatable = get_origin(plain) in (tuple, dict)
-    value_type: Any = list[str] if is_repeatable else plain if plain in (bool, int, float) else str
-    text = option.help + (" Repeatable." if is_repeatable else "")
-    text += f"  [default: {default_text}]" if default_text else ""
+        json_type, *_ = get_args(json_type)
+    text = option.help
+    value_type: Any = str
+    if get_origin(json_type) in (tuple, dict):
+        value_type = list[str]
+        text += " Repeatable."
+    elif json_type in (bool, int, float):
+        value_type = json_type
+    if default_text:
+        text += f"  [default: {default_text}]"
     info = typer.Option(flag_of(name, option), metavar=option.kind.metavar or None, help=text, show_default=False)
-    default = inspect.Parameter.empty if required else None
-    return inspect.Parameter(
-        name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type | None, info]
-    )
+    parameter = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=Annotated[value_type | None, info])
+    if required:
+        return parameter
+    return parameter.replace(default=None)
 
 
 def _option_value(name: str, option: Option, value: Any) -> object:
@@ -239,7 +241,8 @@ def _add_options(
         command(**{name: value}, **given)
 
     # Typer reads the options from the signature.
-    shown = [*before, *(one for one in _parameters(command) if one.name != name), *after]
+    own = [one for one in _parameters(command) if one.name != name]
+    shown = [*before, *own, *after]
     keyword = inspect.Parameter.KEYWORD_ONLY
     with_options.__signature__ = inspect.Signature([one.replace(kind=keyword) for one in shown])  # type: ignore[attr-defined]
     with_options.__annotations__ = {one.name: one.annotation for one in shown}

@@ -42,7 +42,9 @@ def load_target(text: str) -> Target:
     else:
         module = _from_module(source)
         label = source.rpartition(".")[2]
-    return Target(_find_job(module, name, source), label if name == DEFAULT_NAME else name)
+    if name != DEFAULT_NAME:
+        label = name
+    return Target(_find_job(module, name, source), label)
 
 
 def _split(text: str) -> tuple[str, str]:
@@ -63,11 +65,10 @@ def _from_file(path: Path) -> ModuleType:
     directory = str(path.parent)
     if directory not in sys.path:
         sys.path.insert(0, directory)  # Like `python file.py`. Workers also get this directory.
-    taken = path.stem in sys.modules or path.stem in sys.stdlib_module_names or not path.stem.isidentifier()
-    if taken:
-        name = f"jobrunner_target_{path.stem}"
-    else:
-        name = path.stem
+    name = path.stem
+    is_taken = name in sys.modules or name in sys.stdlib_module_names
+    if is_taken or not name.isidentifier():
+        name = f"jobrunner_target_{name}"
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -113,22 +114,26 @@ def _find_job(module: ModuleType, name: str, source: str) -> Job:
     value = getattr(module, name, None)
     if isinstance(value, Job):
         return value
-    if (datasets := sys.modules.get("jobrunner.dataset.dataset")) and isinstance(value, datasets.Dataset):
+    datasets = sys.modules.get("jobrunner.dataset.dataset")  # If it was never imported, there is no Dataset.
+    if datasets is not None and isinstance(value, datasets.Dataset):
         raise SpecError(
             f'TARGET: {name!r} in {source} is a Dataset, not a Job: write `job = dataset.to_job("parquet")`'
         )
     jobs = [key for key, value in vars(module).items() if isinstance(value, Job)]
-    hint = "there is no Job in it: write `job = Job(map=...)`"
     if jobs:
         hint = "it has " + ", ".join(f"{source}:{key}" for key in jobs)
+    else:
+        hint = "there is no Job in it: write `job = Job(map=...)`"
     if value is not None:
         raise SpecError(f"TARGET: {name!r} in {source} is of type {type(value).__name__}, not a Job; {hint}")
     raise SpecError(f"TARGET: no {name!r} in {source}; {hint}")
 
 
 def _syntax_error(source: Path | str, error: SyntaxError) -> SpecError:
-    where = f", line {error.lineno}" if error.lineno else ""
-    return SpecError(f"TARGET: {error.filename or source}{where} is not valid Python: {error.msg}")
+    where = str(error.filename or source)
+    if error.lineno:
+        where += f", line {error.lineno}"
+    return SpecError(f"TARGET: {where} is not valid Python: {error.msg}")
 
 
 def _user_error(source: str, error: BaseException) -> SpecError:
@@ -137,7 +142,7 @@ def _user_error(source: str, error: BaseException) -> SpecError:
     If jobrunner itself rejected a value, as in `Job(map=3)`, report the user's line instead of a traceback.
     """
     if isinstance(error, SpecError):
-        where = [source, *_user_lines(error)][-1]
+        where = [source, *_user_lines(error)][-1]  # The innermost line.
         return SpecError(f"TARGET: {where}: {error}")
     frames = error.__traceback__
     while frames is not None and _is_ours(frames.tb_frame.f_code.co_filename):

@@ -90,7 +90,9 @@ class Client:
         """
         self.addresses = parse_addresses(addresses)
         self.settings = resolve_settings(settings)
-        self._token = default_token() if token is None else token
+        if token is None:
+            token = default_token()
+        self._token = token
         self._cluster_id = cluster_id
         self.connection = ClusterConnection(
             self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
@@ -193,14 +195,11 @@ class Client:
         since, until: Range of submission times; `since` is inclusive and `until` exclusive.
         stale:        Allow any master to respond. The response may be out of date, but does not require a leader.
         """
-        request = ListJobs(
-            stale,
-            user=user,
-            name=name,
-            states=tuple(map(JobState, states)),
-            since_ms=0 if since is None else round(since.timestamp() * 1000),
-            until_ms=None if until is None else round(until.timestamp() * 1000),
-        )
+        request = ListJobs(stale, user=user, name=name, states=tuple(map(JobState, states)))
+        if since is not None:
+            request = msgspec.structs.replace(request, since_ms=round(since.timestamp() * 1000))
+        if until is not None:
+            request = msgspec.structs.replace(request, until_ms=round(until.timestamp() * 1000))
         page = self.connection.call(request, JobList)
         jobs = [*page.jobs]
         while page.more:
@@ -254,7 +253,9 @@ class Client:
         """
         from jobrunner.client.doctor import Doctor, check_arguments  # Slow to import.
 
-        checked = check_arguments([urls] if isinstance(urls, str) else urls, timeout)
+        if isinstance(urls, str):
+            urls = [urls]
+        checked = check_arguments(urls, timeout)
         return self.connection.run(Doctor(self.connection, self.settings, timeout).run(checked))
 
     def is_shared(self, url: str, *, timeout: float = 10.0) -> bool:
@@ -410,6 +411,8 @@ def only_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
     if not count:
         raise UnknownJob(f"no job {text}", job=text)
     if count > 1:
-        names = ", ".join(sorted(jobs)) + (f" and {count - len(jobs)} more" if count > len(jobs) else "")
+        names = ", ".join(sorted(jobs))
+        if count > len(jobs):
+            names += f" and {count - len(jobs)} more"
         raise SpecError(f"job: found {text}, which may be {names}; allowed: an unambiguous job id prefix")
     return jobs[0]

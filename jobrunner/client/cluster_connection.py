@@ -35,7 +35,7 @@ _SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait
 class Calls(Protocol):
     """The methods of rpc.client.MasterClient that a ClusterConnection uses."""
 
-    async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any: ...
+    async def call(self, message: msgspec.Struct, *, deadline_s: float, timeout_s: float) -> object: ...
     async def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes: ...
     async def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None: ...
     async def close(self) -> None: ...
@@ -80,7 +80,8 @@ class ClusterConnection:
         """Store a large blob on a commit quorum of the masters. Raises Unavailable, Refused or Denied."""
 
         async def upload() -> None:
-            await (await self._connected()).upload_blob(blob, file, size)
+            calls = await self._connected()
+            await calls.upload_blob(blob, file, size)
 
         self.run(upload())
 
@@ -90,7 +91,8 @@ class ClusterConnection:
             self._closed = True
             loop = self._loop
             thread = self._thread
-            self._loop = self._thread = None
+            self._loop = None
+            self._thread = None
         if loop is None or thread is None:
             return
         ending = asyncio.run_coroutine_threadsafe(self._end(), loop)
@@ -187,13 +189,17 @@ class ClusterConnection:
         return await self._connect()
 
     async def _end(self) -> None:
-        opened = self._calls is not None and self._calls.done() and not self._calls.cancelled()
-        if self._calls is not None and opened and self._calls.exception() is None:
-            await self._calls.result().close()
+        opening = self._calls
+        if opening is not None and _has_succeeded(opening):
+            await opening.result().close()
         others = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         for task in others:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
+
+
+def _has_succeeded(task: "asyncio.Task[T]") -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None
 
 
 class _BlockingTask(Generic[T]):
@@ -272,7 +278,9 @@ def default_token(environ: Mapping[str, str] | None = None, home: Path = HOME) -
 
     Raises SpecError if there is no readable token.
     """
-    named = (os.environ if environ is None else environ).get(TOKEN_FILE)
+    if environ is None:
+        environ = os.environ
+    named = environ.get(TOKEN_FILE)
     if named:
         return read_token(Path(named))
     if not (home / "token").is_file():

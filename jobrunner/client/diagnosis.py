@@ -46,16 +46,26 @@ class Problem(View, frozen=True):
 
 def problem(check: CheckName, nodes: Iterable[Node], message: str, fix: str) -> Problem:
     ordered = sorted(nodes)
-    workers, masters = ([node.id for node in ordered if node.role == role] for role in ("worker", "master"))
+    workers = [node.id for node in ordered if node.role == "worker"]
+    masters = [node.id for node in ordered if node.role == "master"]
     return Problem(check=check, message=" ".join(message.split()), fix=fix, workers=workers, masters=masters)
 
 
 def names(nodes: Iterable[Node]) -> str:
     """Format nodes as a string such as "worker 1 on b and worker 2 on c"."""
-    texts = ["this machine" if node == CLIENT else f"{node.role} {node.id} on {node.host}" for node in sorted(nodes)]
+    texts = [_name(node) for node in sorted(nodes)]
     if len(texts) > _NAMES_MAX:
         texts[_NAMES_MAX - 1 :] = [f"{len(texts) - _NAMES_MAX + 1} more"]
-    return " and ".join(filter(None, (", ".join(texts[:-1]), texts[-1])))
+    *others, last = texts
+    if not others:
+        return last
+    return f"{', '.join(others)} and {last}"
+
+
+def _name(node: Node) -> str:
+    if node == CLIENT:
+        return "this machine"
+    return f"{node.role} {node.id} on {node.host}"
 
 
 def _group(keys: Mapping[Node, Key]) -> dict[Key, list[Node]]:
@@ -80,10 +90,13 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
     lost = {(one.id, one.host): one for one in cluster.workers if (one.id, one.host) not in replaced}
     for worker in lost.values():
         node = Node("worker", worker.id, worker.host)
+        message = f"{_name(node)} is lost"
+        if worker.reason:
+            message += f" ({worker.reason})"
         yield problem(
             "workers",
             [node],
-            f"{names([node])} is lost" + (f" ({worker.reason})" if worker.reason else ""),
+            message,
             f"start it and let it reach the masters; if it is decommissioned, run `jobrunner workers forget {node.id}`",
         )
     if not present:
@@ -105,11 +118,12 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
     Repeatedly blame the source or target with the most remaining errors (greedy set cover).
     """
     left = dict(errors)
-    if len(workers) > 1 and sum(target.role == "worker" for _, target in left) == len(workers) * (len(workers) - 1):
+    to_workers = [target for _, target in left if target.role == "worker"]
+    if len(workers) > 1 and len(to_workers) == len(workers) * (len(workers) - 1):
         example = f"{workers[1].address}: {left[workers[0], workers[1]]}"
         message = f"none of the {len(workers)} workers can reach another (for example {example})"
         yield problem("network", workers, message, _target_fix(workers))
-        left = {link: error for link, error in left.items() if link[1].role != "worker"}
+        left = {(source, target): error for (source, target), error in left.items() if target.role != "worker"}
     # Maps (is_source, node) to the peers of its failed links.
     ends: dict[tuple[bool, Node], set[Node]] = defaultdict(set)
     for source, target in sorted(left):
@@ -117,6 +131,7 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
         ends[True, source].add(target)
     blamed: dict[tuple[bool, frozenset[Node]], list[Node]] = defaultdict(list)
     while ends:
+        # A tie goes to the target, because a closed port is the more common cause.
         is_source, node = max(ends, key=lambda key: (len(ends[key]), not key[0]))
         others = ends.pop((is_source, node))
         for other in others:
@@ -125,20 +140,24 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
             blamed[is_source, frozenset(others)].append(node)
     for (is_source, peers), nodes in blamed.items():
         if is_source:
-            sources, targets = (nodes, sorted(peers))
+            sources = nodes
+            targets = sorted(peers)
         else:
-            sources, targets = (sorted(peers), nodes)
+            sources = sorted(peers)
+            targets = nodes
         detail = f"{targets[0].address}: {left[sources[0], targets[0]]}"
-        outgoing = "allow outgoing connections there, and check its routes and name resolution; or "
-        fix = (outgoing if is_source else "") + _target_fix(targets)
+        fix = _target_fix(targets)
+        if is_source:
+            fix = f"allow outgoing connections there, and check its routes and name resolution; or {fix}"
         yield problem("network", nodes, f"{names(sources)} cannot reach {names(targets)} ({detail})", fix)
 
 
 def _target_fix(targets: Sequence[Node]) -> str:
     ports = sorted({target.address.rpartition(":")[2] for target in targets})
-    opened = "open their TCP ports"
     if len(ports) <= 2:
         opened = f"open TCP port {' and '.join(ports)}"
+    else:
+        opened = "open their TCP ports"
     if all(target.role == "master" for target in targets):
         return f"{opened} to all workers, and check that they resolve the master's name"
     return f"{opened} to all workers (`jobrunner worker --port` sets it), or advertise a reachable address with --host"
@@ -167,7 +186,9 @@ def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[s
                 install = f"install your clone or wheel of jobrunner with Python {usual}"
             elif name == "jobrunner":  # The name on PyPI is another project's.
                 install = f"install the clone or wheel of jobrunner {usual}"
-            fix = f"{install} there" + (", and restart the worker" if nodes != [CLIENT] else "")
+            fix = f"{install} there"
+            if nodes != [CLIENT]:
+                fix += ", and restart the worker"
             yield problem("versions", nodes, f"{names(nodes)}: {found}, but {usual} on {names(groups[usual])}", fix)
 
 
@@ -180,10 +201,14 @@ def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]
     for node, (low, high) in sorted(offsets.items()):
         ahead_ms = low - median_high
         behind_ms = median_low - high
-        if max(ahead_ms, behind_ms) > SKEW_MS_MAX:
-            skew = f"{max(ahead_ms, behind_ms) / 1000:.0f} s {'ahead of' if ahead_ms > 0 else 'behind'}"
-            message = f"the clock of {names([node])} is {skew} the cluster's"
-            yield problem("clock", [node], message, "synchronize it with NTP: `timedatectl set-ntp true`")
+        if ahead_ms > SKEW_MS_MAX:
+            skew = f"{ahead_ms / 1000:.0f} s ahead of"
+        elif behind_ms > SKEW_MS_MAX:
+            skew = f"{behind_ms / 1000:.0f} s behind"
+        else:
+            continue
+        message = f"the clock of {_name(node)} is {skew} the cluster's"
+        yield problem("clock", [node], message, "synchronize it with NTP: `timedatectl set-ntp true`")
 
 
 def disk_problems(facts: Mapping[Node, HostFacts]) -> Iterator[Problem]:
@@ -210,7 +235,9 @@ def access_problem(nodes: Sequence[Node], url: str, failure: CheckFailed, verb: 
     elif nodes == [CLIENT]:
         fix = "check the URL and your permissions, and run this on the machine that submits the jobs"
     elif is_local(url):
-        fix = f"give the worker's user permission to {verb} it" + (", and mount it read-write" * (verb != "read"))
+        fix = f"give the worker's user permission to {verb} it"
+        if verb != "read":
+            fix += ", and mount it read-write"
     else:
         fix = f"give the worker credentials to {verb} it (in worker.env or storage.config_dir), and restart it"
     return problem("storage", nodes, f"{names(nodes)} cannot {verb} {shown_url(url)} ({failure.reason})", fix)
@@ -221,15 +248,17 @@ def storage_problems(
 ) -> Iterator[Problem]:
     """Compare the workers' views of a URL with the client's, ignoring files that differ in its `later` sample."""
     url = sample.url
-    for failure, nodes in _group({node: one for node, one in outcomes.items() if isinstance(one, CheckFailed)}).items():
+    failures = {node: one for node, one in outcomes.items() if isinstance(one, CheckFailed)}
+    for failure, nodes in _group(failures).items():
         yield access_problem(nodes, url, failure)
     compared = {node: one for node, one in outcomes.items() if isinstance(one, UrlComparison)}
     stable = {file.url for file in set(sample.files) & set(later.files)}
     evidence: dict[Node, str] = {}
     for node, one in compared.items():
+        differing = [f"{shown_url(file)} {how}" for file, how in one.differences.items() if file in stable]
         if not one.sees_marker:
             evidence[node] = "a file that was just created is missing"
-        elif differing := [f"{shown_url(file)} {how}" for file, how in one.differences.items() if file in stable]:
+        elif differing:
             evidence[node] = differing[0]
         elif one.has_more_files and not has_marker and sample.files == later.files:
             evidence[node] = "it has additional files"

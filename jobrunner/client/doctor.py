@@ -131,7 +131,8 @@ class Doctor:
             return True
         await self._check_clocks(random.sample(sorted(hosts.values()), min(len(hosts), _SAMPLE_MAX)), None)
         _, problems = await self._check_url(url)
-        return 2 * len({id for problem in problems for id in problem.workers}) < max(1, len(self._workers))
+        affected = {number for problem in problems for number in problem.workers}
+        return 2 * len(affected) < max(1, len(self._workers))
 
     @property
     def _workers(self) -> list[Node]:
@@ -152,7 +153,8 @@ class Doctor:
 
         async def inspect(worker: Node) -> object:
             async with self._in_flight:
-                return (await self._relay(worker, check(worker), round(START_S * 1000) + _GRACE_MS)).outcome
+                relayed = await self._relay(worker, check(worker), extra_ms=round(START_S * 1000) + _GRACE_MS)
+            return relayed.outcome
 
         workers = self._workers
         outcomes = zip(workers, await asyncio.gather(*map(inspect, workers)), strict=True)
@@ -167,15 +169,18 @@ class Doctor:
 
         Source: Cristian, Probabilistic clock synchronization, Distributed Computing 3, 1989.
         """
-        offsets = {leader: (0, 0)} if leader else {}
+        offsets: dict[Node, tuple[int, int]] = {}
+        if leader is not None:
+            offsets[leader] = (0, 0)
 
         async def read(worker: Node) -> None:
             async with self._in_flight:
                 before_ms = time.time_ns() // 1_000_000
                 relayed = await self._relay(worker, ReadClock())
-                own = before_ms - relayed.sent_ms, time.time_ns() // 1_000_000 - relayed.received_ms
-            offsets.setdefault(CLIENT, own)
-            if isinstance(reading := relayed.outcome, ClockReading):
+                after_ms = time.time_ns() // 1_000_000
+            offsets.setdefault(CLIENT, (before_ms - relayed.sent_ms, after_ms - relayed.received_ms))
+            reading = relayed.outcome
+            if isinstance(reading, ClockReading):
                 self._identities[worker] = reading.identity
                 offsets[worker] = reading.wall_ms - relayed.received_ms, reading.wall_ms - relayed.sent_ms
 
@@ -229,36 +234,54 @@ class Doctor:
                 return CheckedUrl(shown_url(url), None, 0), [diagnosis.access_problem([CLIENT], url, sample)]
             assert isinstance(sample, UrlSample), sample
             access, problems = await self._compare_with_workers(inspector, sample)
-        return CheckedUrl(shown_url(sample.url), None if problems else access, len(sample.files)), problems
+        if problems:
+            access = None
+        return CheckedUrl(shown_url(sample.url), access, len(sample.files)), problems
 
     async def _compare_with_workers(
         self, inspector: Inspector, sample: UrlSample
     ) -> tuple[Access | None, list[Problem]]:
         marker = posixpath.join(sample.marker_directory, f".jobrunner-doctor-{uuid.uuid4().hex}")
-        created = await inspector.call(CreateMarker(marker, self._timeout_ms)) if sample.marker_directory else None
+        created = None
+        if sample.marker_directory:
+            created = await inspector.call(CreateMarker(marker, self._timeout_ms))
         has_marker = created is not None and not isinstance(created, CheckFailed)
         writes = has_marker and sample.kind != "files"
-        files = {worker: f"{marker}-{self._identities[worker]}" if writes else "" for worker in self._workers}
+        files: dict[Node, str] = {}  # The file that each worker tries to write.
+        if writes:
+            files = {worker: f"{marker}-{self._identities[worker]}" for worker in self._workers}
         access: Access | None = None
         outcomes: dict[Node, UrlComparison | CheckFailed] = {}
         if isinstance(created, CheckFailed) and (not sample.files or created.cause == "timeout"):
             problems = [diagnosis.access_problem([CLIENT], sample.url, created, "write to")]
         else:
+            expected = marker if has_marker else ""
             outcomes = await self._inspect_workers(
-                lambda worker: CompareUrl(sample, marker if has_marker else "", files[worker], self._timeout_ms),
+                lambda worker: CompareUrl(sample, expected, files.get(worker, ""), self._timeout_ms),
                 UrlComparison,
             )
             later = await inspector.call(SampleUrl(sample.url, self._timeout_ms))
-            later = later if isinstance(later, UrlSample) else sample
+            if not isinstance(later, UrlSample):
+                later = sample
             problems = list(diagnosis.storage_problems(sample, later, outcomes, has_marker=has_marker))
-            if writes and all(outcome == UrlComparison() for outcome in outcomes.values()):
-                access = "write" if sample.kind == "missing" else "read and write"
+            access = _common_access(sample, list(outcomes.values()), writes=writes)
         if has_marker:
             # A failed worker may have left its marker file behind.
-            others = [file for worker, file in files.items() if file and outcomes.get(worker) != UrlComparison()]
+            others = [file for worker, file in files.items() if outcomes.get(worker) != UrlComparison()]
             deleted = await inspector.call(DeleteMarkers(marker, others, self._timeout_ms))
             if isinstance(deleted, CheckFailed):
                 message = f"this machine cannot delete {shown_url(marker)} ({deleted.reason})"
                 fix = "delete all files with this prefix, and allow deletion: jobs need it"
                 problems.append(diagnosis.problem("storage", [], message, fix))
-        return (access or "read") if outcomes else None, problems
+        return access, problems
+
+
+def _common_access(sample: UrlSample, outcomes: list[UrlComparison | CheckFailed], *, writes: bool) -> Access | None:
+    """Return the access that all workers have. `writes` means that they have tried to write."""
+    if not outcomes:
+        return None
+    if not writes or any(outcome != UrlComparison() for outcome in outcomes):
+        return "read"
+    if sample.kind == "missing":
+        return "write"
+    return "read and write"

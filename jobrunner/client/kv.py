@@ -27,6 +27,12 @@ __all__ = ["AsyncKv", "Compare", "Delete", "Get", "KeyChange", "KeyValue", "Kv",
 _POLL_MS = 5_000
 
 
+def _conditions(key: str, if_modified: int | None) -> list[Compare]:
+    if if_modified is None:
+        return []
+    return [Compare(key, modified=if_modified)]
+
+
 class _KvRequests:
     """The requests shared by Kv and AsyncKv, as coroutines that run in the connection's loop."""
 
@@ -36,8 +42,10 @@ class _KvRequests:
         self._ttl_ms = ttl_ms
 
     async def get(self, key: str) -> KeyValue | None:
-        items = (await self.connection.request(ReadKeys(key, exact=True), Keys)).items
-        return items[0] if items else None
+        found = await self.connection.request(ReadKeys(key, exact=True), Keys)
+        if not found.items:
+            return None
+        return found.items[0]
 
     async def list(self, prefix: str) -> "list[KeyValue]":
         items: list[KeyValue] = []
@@ -50,24 +58,14 @@ class _KvRequests:
 
     async def put(self, key: str, value: bytes | str, *, ephemeral: bool, if_modified: int | None) -> KeyValue | None:
         if isinstance(value, str):
-            data = value.encode()
-        else:
-            data = value
-        if if_modified is None:
-            compares = []
-        else:
-            compares = [Compare(key, modified=if_modified)]
-        done = await self.transact(compares, [Put(key, data, ephemeral)], [])
+            value = value.encode()
+        done = await self.transact(_conditions(key, if_modified), then=[Put(key, value, ephemeral)], otherwise=[])
         if not done.succeeded:
             return None
         return done.found[0]
 
     async def delete(self, key: str, *, if_modified: int | None) -> bool:
-        if if_modified is None:
-            compares = []
-        else:
-            compares = [Compare(key, modified=if_modified)]
-        done = await self.transact(compares, [Delete(key)], [])
+        done = await self.transact(_conditions(key, if_modified), then=[Delete(key)], otherwise=[])
         return done.succeeded and done.found[0] is not None
 
     async def transact(
@@ -79,7 +77,8 @@ class _KvRequests:
         return outcome
 
     async def next_revision(self, prefix: str) -> int:
-        return (await self.connection.request(ReadKeys(prefix, exact=True), Keys)).revision + 1
+        found = await self.connection.request(ReadKeys(prefix, exact=True), Keys)
+        return found.revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
         return await self.connection.request(WatchKeys(prefix, revision, _POLL_MS), KeyChanges, long_poll_ms=_POLL_MS)

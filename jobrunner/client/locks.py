@@ -16,7 +16,7 @@ import signal
 import threading
 from collections.abc import Callable
 from types import FrameType, TracebackType
-from typing import Any, Self
+from typing import Self
 
 from jobrunner.client.cluster_connection import ClusterConnection
 from jobrunner.client.sessions import LockSession, Sessions, lease_now
@@ -124,24 +124,23 @@ class LockHandle:
         await self._wait_until_confirmed()
 
     async def _await_grant(self, session: LockSession, ticket: int, deadline: float | None) -> AnyOutcome:
-        if deadline is None:
-            left_ms = _POLL_MS
-        else:
-            left_ms = max(1, min(_POLL_MS, int((deadline - lease_now()) * 1000) + 1))
+        left_ms = _POLL_MS
+        if deadline is not None:
+            until_deadline_ms = int((deadline - lease_now()) * 1000) + 1
+            left_ms = max(1, min(_POLL_MS, until_deadline_ms))
         message = AwaitGrant(session.client, self.name, ticket, left_ms)
         try:
-            return (await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)).outcome
+            response = await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)
+            return response.outcome
         except SessionEnded as error:
             raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
 
     def _not_granted(self, outcome: AnyOutcome) -> Refused:
         if isinstance(outcome, Released):
             return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
-        owner = ""
-        if isinstance(outcome, Busy):
-            owner = outcome.owner
-        text = f"lock {self.name} is not free" + (f": {owner}" if owner else f" after {self._wait_s:g} s")
-        return LockBusy(text, name=self.name, owner=owner)
+        if isinstance(outcome, Busy) and outcome.owner:
+            return LockBusy(f"lock {self.name} is not free: {outcome.owner}", name=self.name, owner=outcome.owner)
+        return LockBusy(f"lock {self.name} is not free after {self._wait_s:g} s", name=self.name, owner="")
 
     async def _withdraw(self, session: LockSession, ticket: int) -> None:
         """Leave the wait queue, or release the lock if it has been granted in the meantime."""
@@ -201,9 +200,15 @@ class LockHandle:
 
 
 def make_lock_handle(
-    sessions: Sessions, section: LocksSection, name: str, *, ttl: float | None, wait: float | None, shared: bool,
+    sessions: Sessions,
+    section: LocksSection,
+    name: str,
+    *,
+    ttl: float | None,
+    wait: float | None,
+    shared: bool,
     delay: float | None,
-) -> LockHandle:  # fmt: skip
+) -> LockHandle:
     """Validate the arguments of `Client.lock` (times in seconds) and create a LockHandle. Raises SpecError."""
     if ttl is None:
         ttl_ms = section.ttl_ms
@@ -262,7 +267,9 @@ class Lock(_NamedLock):
     ) -> None:
         super().__init__(connection, handle)
         self._on_doubt = on_doubt
-        self._interrupter = _Interrupter(handle) if interrupt else None
+        self._interrupter: _Interrupter | None = None
+        if interrupt:
+            self._interrupter = _Interrupter(handle)
 
     def acquire(self) -> None:
         """Acquire the lock, blocking for up to `wait` seconds.
@@ -327,7 +334,7 @@ class _Interrupter:
     def __init__(self, handle: LockHandle) -> None:
         self._handle = handle
         self._may_interrupt = False  # True while the body runs, until the first interrupt.
-        self._handler_before: Any = None
+        self._handler_before: Callable[[int, FrameType | None], object] | int | None = None
 
     def check_thread(self) -> None:
         """Raise SpecError outside the main thread, since Python runs signal handlers only there."""
@@ -371,7 +378,7 @@ class AsyncLock(_NamedLock):
     def __init__(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
         super().__init__(connection, handle)
         self._interrupt = interrupt
-        self._body: asyncio.Task[Any] | None = None
+        self._body: asyncio.Task[object] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._cancelled_before = 0
         self._doubt: LockLost | None = None  # The reason for cancelling the body.
@@ -412,8 +419,6 @@ class AsyncLock(_NamedLock):
             self._doubt = None
             if self._body is not None:
                 self._cancelled_before = self._body.cancelling()
-            else:
-                self._cancelled_before = 0
             self._cancel_body()  # The lock may have been in doubt before `_body` was set.
         return self
 

@@ -3,7 +3,6 @@
 import sys
 from collections.abc import Callable, Iterable
 from html import escape
-from typing import Any
 
 from jobrunner.commit.reader import open_output
 from jobrunner.errors import JobrunnerError
@@ -15,21 +14,19 @@ _CHARS_MAX = 200  # Longer values are truncated.
 
 def notebook_progress() -> Callable[[JobStatus], None] | None:
     """Return a callback that updates a progress display in the current cell, or None outside a notebook."""
-    ipython: Any = sys.modules.get("IPython")
-    shell = None
-    if ipython is not None:
-        shell = ipython.get_ipython()
-    if shell is None or not hasattr(shell, "kernel"):  # A terminal has no kernel.
+    ipython = sys.modules.get("IPython")
+    if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):  # A terminal has no kernel.
         return None
-    display: Any = ipython.display.display
-    shown: list[Any] = []
+    display = ipython.display.display
+    shown = None
 
     def show(status: JobStatus) -> None:
+        nonlocal shown
         data = {"text/plain": progress_text(status), "text/html": progress_html(status)}
-        if shown:
-            shown[0].update(data, raw=True)
+        if shown is None:
+            shown = display(data, raw=True, display_id=True)
         else:
-            shown.append(display(data, raw=True, display_id=True))
+            shown.update(data, raw=True)
 
     return show
 
@@ -67,10 +64,17 @@ def output_html(status: JobStatus) -> str | None:
 
 def table_html(names: Iterable[object], rows: Iterable[Iterable[object]], caption: str) -> str:
     head = "".join(f"<th>{_cell(name)}</th>" for name in names)
-    body = "".join(f"<tr>{''.join(f'<td>{_cell(value)}</td>' for value in row)}</tr>" for row in rows)
+    body = "".join(_row_html(row) for row in rows)
     return f"<table><tr>{head}</tr>{body}</table><p>{escape(caption)}</p>"
+
+
+def _row_html(row: Iterable[object]) -> str:
+    cells = "".join(f"<td>{_cell(value)}</td>" for value in row)
+    return f"<tr>{cells}</tr>"
 
 
 def _cell(value: object) -> str:
     text = value if isinstance(value, str) else repr(value)
-    return escape(text if len(text) <= _CHARS_MAX else f"{text[:_CHARS_MAX]} ...")
+    if len(text) > _CHARS_MAX:
+        text = f"{text[:_CHARS_MAX]} ..."
+    return escape(text)

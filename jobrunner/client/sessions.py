@@ -135,7 +135,8 @@ class LockSession:
 
     async def _send(self, sequence: int, operation: AnyOperation, deadline_s: float | None) -> AnyOutcome:
         message = OperationRequest(self.client, sequence, min(self._open_requests), operation)
-        return (await self._connection.request(message, OperationResponse, deadline_s=deadline_s)).outcome
+        response = await self._connection.request(message, OperationResponse, deadline_s=deadline_s)
+        return response.outcome
 
     async def _cancel_abandoned(self, deadline_s: float | None) -> None:
         """Ensure that no abandoned request is applied after the next request.
@@ -167,7 +168,11 @@ class LockSession:
         """Stop sending keepalives, so that the masters release the session's locks when its lease expires."""
         was_lost = self.state is LeaseState.LOST
         self._stop()
-        for on_change in () if was_lost else list(self._locks.values()):
+        if not was_lost:
+            self._notify_locks()
+
+    def _notify_locks(self) -> None:
+        for on_change in list(self._locks.values()):  # A callback may remove its lock.
             on_change()
 
     def _stop(self) -> None:
@@ -224,12 +229,14 @@ class LockSession:
         """Notify the locks of lease state changes."""
         before = LeaseState.HELD
         while before is not LeaseState.LOST:
-            await asyncio.sleep(_POLL_S if before is LeaseState.IN_DOUBT else min(0.1, self._lease.ttl_s / 20))
+            if before is LeaseState.IN_DOUBT:
+                await asyncio.sleep(_POLL_S)
+            else:
+                await asyncio.sleep(min(0.1, self._lease.ttl_s / 20))
             now = self.state
             if now is not before:
                 before = now
-                for on_change in list(self._locks.values()):
-                    on_change()
+                self._notify_locks()
 
 
 class Sessions:

@@ -22,7 +22,7 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts
+from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts, family_of
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.protocol.host import is_loopback
 from jobrunner.rpc.address import ip_of, parse_host_port, split_address
@@ -49,9 +49,11 @@ class BindAddress(msgspec.Struct, frozen=True):
 def master_address(master: Daemon, settings: Settings) -> BindAddress:
     """Return a master's bind address, waiting for DNS. Raises SpecError or Unavailable."""
     bind, bind_port = parse_host_port(settings.cluster.bind, "--bind (cluster.bind)")
-    check_hosts([bind] if bind else [], settings)
+    if bind:
+        check_hosts([bind], settings)
     host, port = master.bound
-    return BindAddress(_wait_for(lambda: _listening_host(bind or host)), bind_port or port)
+    listening = _wait_for(lambda: _listening_host(bind or host))
+    return BindAddress(listening, bind_port or port)
 
 
 def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
@@ -65,7 +67,9 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
             f"listen on all interfaces, use --bind {host}"
         )
     masters = [split_address(address)[0] for address in directory.addresses]
-    check_hosts([host or masters[0], *([bind] if bind else [])], settings)
+    check_hosts([host or masters[0]], settings)
+    if bind:
+        check_hosts([bind], settings)
     if not host:
         if bind and not _is_wildcard(bind):
             host = bind
@@ -74,7 +78,12 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
     if is_loopback(host) and not all(map(is_loopback, masters)):
         logger.warning("this worker advertises %s: workers on other machines cannot fetch its map output", host)
     listening = _wait_for(lambda: _listening_host(bind or host))
-    return BindAddress(listening, bind_port or section.port or host_port, host, host_port or section.port)
+    return BindAddress(
+        host=listening,
+        port=bind_port or section.port or host_port,
+        advertised_host=host,
+        advertised_port=host_port or section.port,
+    )
 
 
 def _is_wildcard(host: str) -> bool:
@@ -113,10 +122,11 @@ def _own_host(masters: Sequence[str]) -> str:
     local_master = ""
     for master in masters:
         try:
-            sources = [source for address in _resolve(master) if (source := _source_address(address))]
+            destinations = _resolve(master)
         except Unavailable as error:
             problems.append(str(error))
             continue
+        sources = [source for source in map(_source_address, destinations) if source]
         for source in sources:
             if not is_loopback(source):
                 return source
@@ -139,7 +149,7 @@ def _resolve(host: str) -> list[str]:
 
 
 def _probe_socket(address: str) -> socket.socket:
-    return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM)
+    return socket.socket(family_of(address), socket.SOCK_DGRAM)
 
 
 def _is_own(address: str) -> bool:

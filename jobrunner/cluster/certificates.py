@@ -34,11 +34,14 @@ def make_certificates(directory: Path) -> Certificates:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     now = datetime.now(UTC)
 
-    def signed(name: str, key: ec.EllipticCurvePrivateKey, issuer: str, by: ec.EllipticCurvePrivateKey) -> bytes:
+    def common_name(text: str) -> x509.Name:
+        return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
+
+    def signed(name: str, key: ec.EllipticCurvePrivateKey, *, issuer: str, by: ec.EllipticCurvePrivateKey) -> bytes:
         certificate = (
             x509.CertificateBuilder()
-            .subject_name(_name(name))
-            .issuer_name(_name(issuer))
+            .subject_name(common_name(name))
+            .issuer_name(common_name(issuer))
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - timedelta(days=1))  # Allow for clock skew.
@@ -49,9 +52,6 @@ def make_certificates(directory: Path) -> Certificates:
         )
         return certificate.public_bytes(serialization.Encoding.PEM)
 
-    def _name(text: str) -> x509.Name:
-        return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
-
     def private(key: ec.EllipticCurvePrivateKey) -> bytes:
         return key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -59,10 +59,9 @@ def make_certificates(directory: Path) -> Certificates:
 
     authority = ec.generate_private_key(ec.SECP256R1())
     member = ec.generate_private_key(ec.SECP256R1())
-    own = "jobrunner cluster authority"
-    theirs = "jobrunner cluster"
+    authority_name = "jobrunner cluster authority"
     write_private(paths["ca.key"], private(authority))
-    write_private(paths["ca.pem"], signed(own, authority, own, authority))
+    write_private(paths["ca.pem"], signed(authority_name, authority, issuer=authority_name, by=authority))
     write_private(paths["key.pem"], private(member))
-    write_private(paths["cert.pem"], signed(theirs, member, own, authority))
+    write_private(paths["cert.pem"], signed("jobrunner cluster", member, issuer=authority_name, by=authority))
     return Certificates(*(str(paths[name].absolute()) for name in ("ca.pem", "cert.pem", "key.pem")))

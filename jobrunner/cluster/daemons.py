@@ -114,14 +114,14 @@ def _master_config(directory: ClusterDir, master_id: int) -> "MasterConfig":
     ui_address(settings.web)  # Validate before anything starts; raises SpecError.
     directory.check_rules(settings)
     return MasterConfig(
-        directory.cluster_id,
-        directory.token,
-        directory.path / f"master-{master_id}",
-        master_id,
-        MemberId(directory.master(master_id).member),
-        directory.members(),
-        settings,
-        directory.file.slots,
+        cluster_id=directory.cluster_id,
+        cluster_token=directory.token,
+        directory=directory.path / f"master-{master_id}",
+        master_id=master_id,
+        member=MemberId(directory.master(master_id).member),
+        members=directory.members(),
+        settings=settings,
+        slots=directory.file.slots,
     )
 
 
@@ -192,14 +192,19 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
     if file.exists() or not (cluster.path / CLUSTER_FILE).exists():
         return False
     if os.fstat(2).st_nlink == 0:
-        file.parent.mkdir(mode=0o700, exist_ok=True)
-        log = os.open(
-            file.parent / f"{file.parent.name.partition('-')[0]}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600
-        )
-        os.dup2(log, 1)
-        os.dup2(log, 2)
-        os.close(log)
+        redirect_to_log(file.parent)
     return True
+
+
+def redirect_to_log(home: Path) -> None:
+    """Append this process's stdout and stderr to the log in a daemon's directory, such as master-0/master.log."""
+    role, _, _ = home.name.partition("-")
+    home.mkdir(mode=0o700, exist_ok=True)
+    log = os.open(home / f"{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    if log > 2:  # It is one of the three if the process was started without them.
+        os.close(log)
 
 
 def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: str | None = None) -> int:
@@ -254,7 +259,8 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
         from jobrunner.master.group.bootstrap import wait_admission
 
     address = master_address(directory.master(master_id), settings)
-    admission = run_loop(wait_admission(_master_config(directory, master_id), None, address.host, address.port))
+    config = _master_config(directory, master_id)
+    admission = run_loop(wait_admission(config, None, address.host, address.port))
     with locked(path, wait_s=_LOCK_S):
         directory = ClusterDir.read(path)
         if admission is Admission.JOIN:
@@ -341,9 +347,11 @@ def _claim_number(directory: ClusterDir, wanted: int | None) -> int:
         _claim(directory, wanted)  # The agent reports it if the directory is in use.
         return wanted
     first = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
-    names = {path.parent.parent.name.removeprefix("worker-") for path in directory.path.glob("worker-*/blocks/*")}
+    homes = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}
+    names = [home.name.removeprefix("worker-") for home in homes]
     with_output = sorted(int(name) for name in names if name.isdecimal() and int(name) >= first)
-    return next(number for number in itertools.chain(with_output, itertools.count(first)) if _claim(directory, number))
+    candidates = itertools.chain(with_output, itertools.count(first))
+    return next(number for number in candidates if _claim(directory, number))
 
 
 def _claim(directory: ClusterDir, number: int) -> bool:

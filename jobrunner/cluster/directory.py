@@ -116,7 +116,14 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     def new(cls, settings: Settings, masters: list[Daemon], *, slots: int) -> "ClusterFile":
         """Return the file of a new cluster, with a random id and no workers."""
         section = settings.cluster
-        return cls(uuid.uuid4().hex, masters, [], slots, None, section.consensus, section.commit_quorum)
+        return cls(
+            cluster_id=uuid.uuid4().hex,
+            masters=masters,
+            workers=[],
+            slots=slots,
+            consensus=section.consensus,
+            commit_quorum=section.commit_quorum,
+        )
 
     @property
     def rules(self) -> Rules:
@@ -142,10 +149,9 @@ class ClusterDir(msgspec.Struct, frozen=True):
             check_writers(path, is_new=False)
             file = msgspec.json.decode((path / CLUSTER_FILE).read_bytes(), type=ClusterFile)
             token = (path / TOKEN_FILE).read_text().strip()
+            seeds = []
             if (path / SEEDS_FILE).exists():
                 seeds = (path / SEEDS_FILE).read_text().split()
-            else:
-                seeds = []
         except (FileNotFoundError, NotADirectoryError) as error:
             raise SpecError(f"{path} is not a cluster directory: no {Path(str(error.filename)).name}") from None
         except PermissionError as error:
@@ -161,7 +167,14 @@ class ClusterDir(msgspec.Struct, frozen=True):
     @property
     def addresses(self) -> list[str]:
         """The addresses of the masters."""
-        return list(dict.fromkeys([*(daemon.address for daemon in self.file.masters), *self.seeds]))
+        recorded = [daemon.address for daemon in self.file.masters]
+        return list(dict.fromkeys([*recorded, *self.seeds]))
+
+    @property
+    def local_host(self) -> str:
+        """The host for a daemon that a command adds on this machine, which is that of the first master."""
+        host, _, _ = self.file.masters[0].address.rpartition(":")
+        return host
 
     def check_original(self) -> None:
         """Raise SpecError if this is a copy of a cluster directory that still exists.
@@ -204,8 +217,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
         for daemon in self.file.masters:
             if daemon.id == master_id:
                 return daemon
-        slots = ", ".join(str(daemon.id) for daemon in self.file.masters)
-        raise SpecError(f"master: found {master_id}, allowed: {slots} (masters of this cluster)")
+        ids = ", ".join(str(daemon.id) for daemon in self.file.masters)
+        raise SpecError(f"master: found {master_id}, allowed: {ids} (masters of this cluster)")
 
     def has_member(self, master_id: int) -> bool:
         """Return True if this directory contains the identity and log of master `master_id`."""
@@ -235,7 +248,8 @@ class ClusterDir(msgspec.Struct, frozen=True):
 
     def first_members(self) -> tuple[Member, ...]:
         """Return the group's initial members."""
-        return tuple(Member(MemberId(m.member), m.id, m.address) for m in self.file.masters if not m.joins)
+        founders = [daemon for daemon in self.file.masters if not daemon.joins]
+        return tuple(Member(MemberId(daemon.member), daemon.id, daemon.address) for daemon in founders)
 
     def init_master(self, master_id: int) -> None:
         """Create a master's directory if it does not exist. Call `write` afterwards to record this in cluster.json.
@@ -260,10 +274,18 @@ class ClusterDir(msgspec.Struct, frozen=True):
     def make_member(self, master_id: int, directory: Path, begin: Snapshot | None = None) -> None:
         """Write a master's identity and an empty log. `begin` is a restored cluster's initial snapshot."""
         daemon = self.master(master_id)
+        members = self.first_members()
+        if daemon.joins:  # It learns the members from the log.
+            members = ()
         init_store(
-            str(directory), cluster_id=self.cluster_id, member=MemberId(daemon.member), master_id=master_id,
-            members=() if daemon.joins else self.first_members(), snapshot=begin, rules=self.file.rules,
-        )  # fmt: skip
+            str(directory),
+            cluster_id=self.cluster_id,
+            member=MemberId(daemon.member),
+            master_id=master_id,
+            members=members,
+            snapshot=begin,
+            rules=self.file.rules,
+        )
 
     # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing
     # cluster.json is the commit point, and `settle` renames them. If the command is killed, the next one finishes.
@@ -319,7 +341,8 @@ def create_cluster_dir(
     """
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
     own = ["lock", SETTINGS_FILE, TOKEN_FILE]
-    if (certificates := Path(settings.cluster.tls_ca).parent).parent == path.absolute():
+    certificates = Path(settings.cluster.tls_ca).parent
+    if certificates.parent == path.absolute():
         own.append(certificates.name)
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -332,8 +355,10 @@ def create_cluster_dir(
     host = canonical_host(settings.cluster.host)
     ui_address(settings.web)
     check_hosts([host, *(address.rpartition(":")[0] for address in addresses)], settings)
-    ports = free_ports(host, workers if addresses else settings.cluster.masters + workers)
-    if not addresses:
+    if addresses:
+        ports = free_ports(host, workers)
+    else:
+        ports = free_ports(host, settings.cluster.masters + workers)
         addresses = [join_address(host, ports.pop()) for _ in range(settings.cluster.masters)]
     masters = [
         Daemon(n, address, daemon_argv("master", path, n), member=uuid.uuid4().hex)
@@ -345,7 +370,8 @@ def create_cluster_dir(
         add_worker(directory, port=port)
     write_private(path / TOKEN_FILE, directory.token.encode() + b"\n")
     if slots and settings.worker.slots:
-        settings = msgspec.structs.replace(settings, worker=msgspec.structs.replace(settings.worker, slots=slots))
+        worker = msgspec.structs.replace(settings.worker, slots=slots)
+        settings = msgspec.structs.replace(settings, worker=worker)
     write_private(path / SETTINGS_FILE, dump_toml(settings).encode())
     begin(directory)
     directory.write()
@@ -354,16 +380,15 @@ def create_cluster_dir(
 
 def add_worker(directory: ClusterDir, *, port: int) -> Daemon:
     number = len(directory.file.workers)
-    host = directory.file.masters[0].address.rpartition(":")[0]
-    daemon = Daemon(number, f"{host}:{port}", daemon_argv("worker", directory.path, number))
+    daemon = Daemon(number, f"{directory.local_host}:{port}", daemon_argv("worker", directory.path, number))
     directory.file.workers.append(daemon)
     return daemon
 
 
 def add_master_entry(directory: ClusterDir, master_id: int) -> Daemon:
     """Add an entry for a joining master to `file`, without writing it."""
-    host = directory.file.masters[0].address.rpartition(":")[0]
-    address = f"{host}:{free_ports(host, 1)[0]}"
+    (port,) = free_ports(directory.local_host, 1)
+    address = f"{directory.local_host}:{port}"
     daemon = Daemon(
         master_id, address, daemon_argv("master", directory.path, master_id), member=uuid.uuid4().hex, joins=True
     )
@@ -432,7 +457,10 @@ def check_writers(path: Path, *, is_new: bool) -> None:
     named the default directory, which may lie in a shared one.
     """
     reason = other_writers(path)
-    if reason and (is_new or path.name == DEFAULT_NAME or path.stat().st_mode & stat.S_IWOTH):
+    if not reason:
+        return
+    is_trusted = not is_new and path.name != DEFAULT_NAME
+    if not is_trusted or path.stat().st_mode & stat.S_IWOTH:
         raise SpecError(f"cannot use {path} as a cluster directory: {reason}; make it private, or choose another")
 
 
@@ -445,7 +473,8 @@ def free_ports(host: str, count: int) -> list[int]:
     """Return unused ports, which no process gets again for about a minute. Raises SpecError if there are too few."""
     ports: list[int] = []
     host = canonical_host(host)
-    for port in random.SystemRandom().sample(_PORTS, min(len(_PORTS), 200 + 20 * count)):
+    tries_max = min(len(_PORTS), 200 + 20 * count)
+    for port in random.SystemRandom().sample(_PORTS, tries_max):
         if len(ports) == count:
             break
         if _reserve_port(host, port):
@@ -455,13 +484,19 @@ def free_ports(host: str, count: int) -> list[int]:
     return ports
 
 
+def family_of(host: str) -> socket.AddressFamily:
+    if ":" in host:
+        return socket.AF_INET6
+    return socket.AF_INET
+
+
 def _reserve_port(host: str, port: int) -> bool:
     """Leave a connection in TIME_WAIT on a port, or return False if the port is in use or reserved.
 
     A daemon binds its port seconds after it was chosen, and another command must not choose it meanwhile. TIME_WAIT
     blocks this probe, but not servers, which set SO_REUSEADDR before they bind.
     """
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+    with socket.socket(family_of(host)) as probe:
         try:
             probe.bind((host, port))
         except OSError:
@@ -471,7 +506,8 @@ def _reserve_port(host: str, port: int) -> bool:
             probe.settimeout(_RESERVE_S)
             probe.listen()
             with socket.create_connection((host, port), _RESERVE_S):
-                probe.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+                accepted, _ = probe.accept()
+                accepted.close()  # The side that closes first enters TIME_WAIT.
     return True
 
 

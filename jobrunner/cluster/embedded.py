@@ -276,6 +276,10 @@ class _Child(msgspec.Struct):
     due: float = 0.0  # Time of the next restart, or 0 for none.
     pid: int = 0  # 0 if not running.
 
+    @property
+    def is_worker(self) -> bool:
+        return self.name.startswith("worker")
+
 
 class _Supervisor:
     """The parent of the cluster's processes. It has no event loop or threads, so it can fork at any time."""
@@ -311,11 +315,9 @@ class _Supervisor:
         self._path = path
         hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
         directory = ClusterDir.read(path)
-        directory.settings()  # Parsed once for all children.
-        if directory.settings().resume.bytes_max:
+        settings = directory.settings()  # The children inherit the parsed file.
+        if settings.resume.bytes_max:
             self._finished = finished_directories(path)
-        else:
-            self._finished = ()
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._master, directory, daemon.id)))
         for daemon in directory.file.workers:
@@ -336,7 +338,8 @@ class _Supervisor:
                 return child.main()
 
             run_child(life)
-        child.pid, child.started = pid, time.monotonic()
+        child.pid = pid
+        child.started = time.monotonic()
         if child.name == "worker-0" and self._fork_server is not None:
             self._fork_server.close()  # The worker owns it now, and starts a new one after a restart.
             self._fork_server = None
@@ -394,20 +397,27 @@ class _Supervisor:
                 return
             for child in self._children:
                 if child.pid == pid:
-                    child.pid = 0
-                    at_once = os.WIFEXITED(status) and time.monotonic() - child.started < _EARLY_EXIT_S
-                    child.false_starts = child.false_starts + 1 if at_once else 0
-                    final = os.WIFEXITED(status) and os.WEXITSTATUS(status) in _FINAL_STATUSES
-                    if final or child.restarts == _RESTARTS_MAX or child.false_starts == _EARLY_EXITS_MAX:
-                        child.is_crash_looping = True
-                        self._report_crash_loop(child)
-                    else:
-                        child.restarts += 1
-                        child.due = time.monotonic() + _RESTART_DELAY_S
+                    self._schedule_restart(child, status)
+
+    def _schedule_restart(self, child: _Child, status: int) -> None:
+        """Handle the death of a child. `status` is from `waitpid`."""
+        child.pid = 0
+        has_exited = os.WIFEXITED(status)  # Otherwise a signal killed it.
+        if has_exited and time.monotonic() - child.started < _EARLY_EXIT_S:
+            child.false_starts += 1
+        else:
+            child.false_starts = 0
+        is_final = has_exited and os.WEXITSTATUS(status) in _FINAL_STATUSES
+        if is_final or child.restarts == _RESTARTS_MAX or child.false_starts == _EARLY_EXITS_MAX:
+            child.is_crash_looping = True
+            self._report_crash_loop(child)
+        else:
+            child.restarts += 1
+            child.due = time.monotonic() + _RESTART_DELAY_S
 
     def _report_crash_loop(self, last: _Child) -> None:
         """Send the name of the last failed child to the command if all workers are in a crash loop."""
-        if all(child.is_crash_looping for child in self._children if child.name.startswith("worker")):
+        if all(child.is_crash_looping for child in self._children if child.is_worker):
             with contextlib.suppress(OSError):  # The command is gone.
                 self._command.sendall(last.name.encode())
 
@@ -418,7 +428,7 @@ class _Supervisor:
         """
         for child in self._children:
             if child.pid:
-                os.kill(child.pid, signal.SIGTERM if child.name.startswith("worker") else signal.SIGKILL)
+                os.kill(child.pid, signal.SIGTERM if child.is_worker else signal.SIGKILL)
                 os.kill(child.pid, signal.SIGCONT)
         deadline = time.monotonic() + _STOP_S
         while time.monotonic() < deadline and any(child.pid for child in self._children):
@@ -472,14 +482,10 @@ def _become_daemon(path: Path, name: str, close: list[socket.socket]) -> None:
         signal.signal(number, signal.SIG_DFL)
     for sock in close:
         sock.close()
-    (path / name).mkdir(mode=0o700, exist_ok=True)
-    log = os.open(path / name / f"{name.partition('-')[0]}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    null = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(null, 0)
-    os.dup2(log, 1)
-    os.dup2(log, 2)
-    from jobrunner.cluster.daemons import start_logging
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    from jobrunner.cluster.daemons import redirect_to_log, start_logging
     from jobrunner.worker.process.forkserver import open_stdio
 
+    redirect_to_log(path / name)
     open_stdio()  # In a notebook, sys.stderr does not write to file descriptor 2.
     start_logging()

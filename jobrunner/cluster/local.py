@@ -10,7 +10,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -89,22 +89,26 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
 
     `workers` is None if the user did not specify it.
     """
-    file = cluster.file
     current = cluster.settings()
-    masters = None
+    lines = []
+
+    def compare(name: str, *, given: int | None, actual: int) -> None:
+        if given not in (None, actual):
+            lines.append(f"{name}: stays {actual}, not {given}")
+
     if settings.cluster.masters != current.cluster.masters:
-        masters = settings.cluster.masters
-    counts = [("masters", masters, len(file.masters)), ("workers", workers, len(file.workers))]
-    counts.append(("slots of each worker", slots or settings.worker.slots or None, cluster.worker_slots(current)))
-    lines = [f"{name}: stays {value}, not {given}" for name, given, value in counts if given not in (None, value)]
-    current_values = msgspec.to_builtins(current)
-    requested_values = msgspec.to_builtins(settings)
-    for section, keys in current_values.items():
-        for key, value in keys.items():
-            given = requested_values[section][key]
+        compare("masters", given=settings.cluster.masters, actual=len(cluster.file.masters))
+    compare("workers", given=workers, actual=len(cluster.file.workers))
+    given_slots = slots or settings.worker.slots
+    if given_slots:
+        compare("slots of each worker", given=given_slots, actual=cluster.worker_slots(current))
+    requested = msgspec.to_builtins(settings)
+    remedy = f"to change it, edit {SETTINGS_FILE} between `cluster down` and `cluster up`"
+    for section, values in msgspec.to_builtins(current).items():
+        for key, value in values.items():
+            given = requested[section].get(key, value)  # The request need not name every queue and sink.
             if given != value and (section, key) not in _COUNTS:
-                lines.append(f"{section}.{key}: stays {value}, not {given}; to change it, edit {SETTINGS_FILE} between "
-                             "`cluster down` and `cluster up`")  # fmt: skip
+                lines.append(f"{section}.{key}: stays {value}, not {given}; {remedy}")
     return lines
 
 
@@ -114,8 +118,7 @@ _COUNTS = {("cluster", "masters"), ("cluster", "workers"), ("worker", "slots")} 
 def _add_workers(cluster: ClusterDir, workers: int) -> None:
     missing = workers - len(cluster.file.workers)
     if missing > 0:
-        host = cluster.file.masters[0].address.rpartition(":")[0]
-        for port in free_ports(host, missing):
+        for port in free_ports(cluster.local_host, missing):
             add_worker(cluster, port=port)
         cluster.write()
 
@@ -168,7 +171,8 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
             cwd=str(cluster.path),
             start_new_session=True,
         )
-    daemon.pid, daemon.started = process.pid, process_started(process.pid)
+    daemon.pid = process.pid
+    daemon.started = process_started(process.pid)
     daemon.start_time = rfc3339(int(time.time() * 1000))
     _CHILDREN[process.pid] = process
 
@@ -265,13 +269,20 @@ def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
 
 def _start_problems(cluster: ClusterDir, *, has_leader: bool = True) -> list[JobrunnerError]:
     """Return an error for each daemon that exited during startup. Raise if no quorum of masters remains."""
-    masters = [error for one in cluster.file.masters if (error := start_error(cluster, "master", one))]
-    quorums = cluster.file.quorums(len(cluster.file.masters))
-    if masters and len(cluster.file.masters) - len(masters) < (quorums.commit if has_leader else quorums.election):
-        if len(cluster.file.masters) > 1 and all(isinstance(error, CorruptData) for error in masters):
-            masters[0].add_note("too few masters are intact to replace the others: see jobrunner masters recover")
-        raise masters[0]
-    return masters + [error for one in cluster.file.workers if (error := start_error(cluster, "worker", one))]
+    masters = cluster.file.masters
+    errors = _start_errors(cluster, "master", masters)
+    quorums = cluster.file.quorums(len(masters))
+    needed = quorums.commit if has_leader else quorums.election
+    if errors and len(masters) - len(errors) < needed:
+        if len(masters) > 1 and all(isinstance(error, CorruptData) for error in errors):
+            errors[0].add_note("too few masters are intact to replace the others: see jobrunner masters recover")
+        raise errors[0]
+    return errors + _start_errors(cluster, "worker", cluster.file.workers)
+
+
+def _start_errors(cluster: ClusterDir, role: str, daemons: Sequence[Daemon]) -> list[JobrunnerError]:
+    errors = [start_error(cluster, role, daemon) for daemon in daemons]
+    return [error for error in errors if error is not None]
 
 
 def start_error(cluster: ClusterDir, role: str, daemon: Daemon) -> JobrunnerError | None:
@@ -279,9 +290,8 @@ def start_error(cluster: ClusterDir, role: str, daemon: Daemon) -> JobrunnerErro
     status = _exit_status(daemon)
     if status is None:
         return None
-    text = (
-        f"{role} {daemon.id} exited during startup (status {status}): {_last_message(_log_of(cluster, role, daemon))}"
-    )
+    message = _last_message(_log_of(cluster, role, daemon))
+    text = f"{role} {daemon.id} exited during startup (status {status}): {message}"
     if role == "master" and status == CorruptData.exit_status and "masters add --replace" not in text:
         text += f"; to replace it: jobrunner masters add --replace {daemon.id} --dir {cluster.path}"
     for kind in (SpecError, CorruptData, StorageFailed, LogTooNew):
@@ -299,10 +309,14 @@ def _last_message(log: Path) -> str:
         lines = log.read_text(errors="replace").strip().splitlines()
     except OSError:
         return f"see {log}"
-    critical = [line for line in lines[-50:] if " CRITICAL " in line]
-    if critical:
-        return critical[-1].partition(" CRITICAL ")[2].partition(": ")[2]
-    return lines[-1] if lines else f"see {log}"
+    if not lines:
+        return f"see {log}"
+    for line in reversed(lines[-50:]):
+        _, level, record = line.partition(" CRITICAL ")
+        if level:
+            _, _, message = record.partition(": ")  # It follows the logger's name.
+            return message
+    return lines[-1]
 
 
 # --- stopping --------------------------------------------------------------------------------------------------------
@@ -327,22 +341,18 @@ def stop_daemons(daemons: list[Daemon]) -> None:
     for daemon in daemons:
         _signal(daemon, signal.SIGTERM)
         _signal(daemon, signal.SIGCONT)
-    _wait_gone(daemons, lambda daemon: _signal(daemon, signal.SIGKILL))
+    deadline = time.monotonic() + _DOWN_S
+    while any(_alive(daemon) for daemon in daemons):
+        if time.monotonic() > deadline:
+            for daemon in daemons:
+                _signal(daemon, signal.SIGKILL)
+            deadline = float("inf")
+        time.sleep(_POLL_S / 5)
 
 
 def _signal(daemon: Daemon, number: signal.Signals) -> None:
     if daemon.alive:
         os.kill(daemon.pid, number)
-
-
-def _wait_gone(daemons: list[Daemon], at_deadline: Callable[[Daemon], None]) -> None:
-    deadline = time.monotonic() + _DOWN_S
-    while any(_alive(daemon) for daemon in daemons):
-        if time.monotonic() > deadline:
-            for daemon in daemons:
-                at_deadline(daemon)
-            deadline = float("inf")
-        time.sleep(_POLL_S / 5)
 
 
 def _alive(daemon: Daemon) -> bool:

@@ -45,7 +45,9 @@ class Group(msgspec.Struct, frozen=True):
         return await self.call(GetMasters())
 
     async def call(self, message: msgspec.Struct, deadline_s: float | None = None) -> list[MasterMember]:
-        response = await self.masters.call(message, deadline_s=self.timeout_s if deadline_s is None else deadline_s)
+        if deadline_s is None:
+            deadline_s = self.timeout_s
+        response = await self.masters.call(message, deadline_s=deadline_s)
         assert isinstance(response, MasterList), response
         return response.masters
 
@@ -75,9 +77,8 @@ def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log:
     async def work(cluster: ClusterDir) -> Daemon:
         async with group_of(cluster, timeout_s) as group:
             members = await group.members()
-            voting = {member.member for member in members if member.votes}
-            daemon = _master_to_add(cluster, members, voting, master_id)
-            if daemon.member not in voting:
+            daemon = _master_to_add(cluster, members, master_id)
+            if not _is_voter(daemon, members):
                 await _join(cluster, group, daemon, log)
             log(f"master {daemon.id} (member {daemon.member}) is now a voter")
             return daemon
@@ -97,7 +98,7 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
             members = [member for member in await group.members() if member.id == master_id]
             daemon = _daemon_of(cluster, master_id, members)
             lost = [member for member in members if member.member != daemon.member]
-            if any(member.votes and member.member == daemon.member for member in members) and not lost:
+            if _is_voter(daemon, members) and not lost:
                 if await group.is_reachable(daemon.member):
                     log(f"master {master_id} (member {daemon.member}) is a running voter: there is nothing to replace")
                     return daemon
@@ -106,7 +107,7 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
             for member in lost:
                 if not member.votes:  # Left over from an interrupted command.
                     await group.call(RemoveMaster(member.member))
-            if not any(member.votes and member.member == daemon.member for member in members):
+            if not _is_voter(daemon, members):
                 await _join(cluster, group, daemon, log)
                 log(f"master {master_id} (member {daemon.member}) is now a voter")
             for member in lost:
@@ -176,7 +177,7 @@ def replace_lost_master(cluster: ClusterDir, master_id: int, *, timeout_s: float
         async with group_of(cluster, timeout_s) as group:
             daemon = cluster.master(master_id)
             members = await group.members()
-            if not any(member.votes and member.member == daemon.member for member in members):
+            if not _is_voter(daemon, members):
                 await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
                 await _promote(cluster, group, daemon, log)
             for member in members:
@@ -234,12 +235,17 @@ def _wait_ended(daemon: Daemon, *, timeout_s: float) -> None:
 # --- finding masters -------------------------------------------------------------------------------------------------
 
 
-def _master_to_add(cluster: ClusterDir, members: list[MasterMember], voting: set[str], master_id: int | None) -> Daemon:
+def _is_voter(daemon: Daemon, members: list[MasterMember]) -> bool:
+    return any(member.votes and member.member == daemon.member for member in members)
+
+
+def _master_to_add(cluster: ClusterDir, members: list[MasterMember], master_id: int | None) -> Daemon:
     if master_id is None:
-        begun = [daemon for daemon in cluster.file.masters if daemon.joins and daemon.member not in voting]
-        free = [daemon for daemon in begun if not any(one.votes and one.id == daemon.id for one in members)]
-        if free:
-            return free[0]
+        voter_ids = {member.id for member in members if member.votes}
+        for entry in cluster.file.masters:
+            is_unfinished = entry.joins and not _is_voter(entry, members)
+            if is_unfinished and entry.id not in voter_ids:  # Otherwise it replaces a lost voter.
+                return entry
         return add_master_entry(cluster, _free_master_id(cluster, members))
     if master_id < 0:
         raise SpecError(f"--id: found {master_id}, allowed: 0 and above")
@@ -261,8 +267,8 @@ def _daemon_of(cluster: ClusterDir, master_id: int, members: list[MasterMember])
         if daemon.id == master_id:
             return daemon
     if not members:
-        slots = ", ".join(str(daemon.id) for daemon in cluster.file.masters)
-        raise SpecError(f"--replace: found {master_id}, allowed: {slots} (masters of this cluster)")
+        ids = ", ".join(str(daemon.id) for daemon in cluster.file.masters)
+        raise SpecError(f"--replace: found {master_id}, allowed: {ids} (masters of this cluster)")
     return add_master_entry(cluster, master_id)
 
 
@@ -275,5 +281,6 @@ def _find_member(cluster: ClusterDir, members: list[MasterMember], which: str) -
         uuids = ", ".join(member for member, _ in matches)
         raise SpecError(f"number {which} has {len(matches)} members; name one of them: {uuids}")
     if not matches:
-        raise SpecError(f"masters: found {which!r}, allowed: {', '.join(map(str, sorted(known.values())))}, or a uuid")
+        ids = ", ".join(map(str, sorted(known.values())))
+        raise SpecError(f"masters: found {which!r}, allowed: {ids}, or a uuid")
     return matches[0]

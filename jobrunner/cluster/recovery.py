@@ -42,6 +42,13 @@ class SurvivingMaster(msgspec.Struct, frozen=True):
     log: LogSummary | None  # None if unreadable.
     problem: str = ""  # Why this log cannot seed a new group; empty if it can.
 
+    @property
+    def order(self) -> tuple[int, int]:
+        """A sort key by which the most recent log is the greatest."""
+        if self.log is None:
+            return 0, 0
+        return self.log.order
+
 
 class _Replayed:
     """The state obtained by replaying one master's log."""
@@ -69,7 +76,8 @@ class Recovery:
     """
 
     def __init__(self, directory: Path) -> None:
-        self.cluster = cluster = ClusterDir.read(directory)
+        cluster = ClusterDir.read(directory)
+        self.cluster = cluster
         _check_stopped(cluster)
         _check_unreachable(cluster)
         cluster.settle()
@@ -83,7 +91,7 @@ class Recovery:
                 f"no master of {directory} can be used: {problems}. Restore a backup instead: "
                 "jobrunner masters restore BACKUP --dir NEW"
             )
-        self.best = max(usable, key=lambda one: one.log.order if one.log else (0, 0))
+        self.best = max(usable, key=lambda one: one.order)
 
     @property
     def best_log(self) -> LogSummary:
@@ -125,10 +133,16 @@ class Recovery:
         file = self.cluster.file
         log = self.best_log
         about = BackupInfo(
-            cluster_id=self.cluster.cluster_id, member=log.identity.member, index=log.last_index,
-            epoch=_highest_term(self.masters), made_ms=wall_ms(), complete=self.has_quorum, masters=len(file.masters),
-            slots=file.slots, settings=dump_toml(self.settings),
-        )  # fmt: skip
+            cluster_id=self.cluster.cluster_id,
+            member=log.identity.member,
+            index=log.last_index,
+            epoch=_highest_term(self.masters),
+            made_ms=wall_ms(),
+            complete=self.has_quorum,
+            masters=len(file.masters),
+            slots=file.slots,
+            settings=dump_toml(self.settings),
+        )
         return Backup(about, encode_state(replayed.state))
 
     def make_new_group(self, now_ms: int) -> None:
@@ -232,9 +246,9 @@ def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
             raise CorruptData(f"{path} belongs to member {log.identity.member}, not {member}")
         if not log.voters:
             raise CorruptData(f"{path} is empty: this master was joining the group and had not received the log yet")
+    except SpecError:
+        raise  # The directory is in use by another process.
     except JobrunnerError as error:
-        if isinstance(error, SpecError):
-            raise  # The directory is in use by another process.
         return SurvivingMaster(master_id, path, None, str(error))
     for stop in stops:
         if stop.member == member:

@@ -34,7 +34,8 @@ from jobrunner.system.portable import process_alive
 
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"
-_ENDING_S, _POLL_S = 10.0, 0.05  # A killed run's processes briefly outlive the command.
+_ENDING_S = 10.0  # A killed run's processes briefly outlive the command.
+_POLL_S = 0.05
 _KEPT_S = 30 * 86_400  # Retention of an object store job's record, awaiting another run to the same output.
 
 
@@ -139,7 +140,10 @@ def killed_runs_of(output: str) -> Iterator[tuple[Path, RunJob]]:
             with _locked_if_killed(path) as is_killed:
                 if is_killed:
                     yield path, job
-            if is_killed or not same_pid_space(job.host) or process_alive(job.pid) or time.monotonic() > deadline:
+            if is_killed:
+                break
+            is_exiting = same_pid_space(job.host) and not process_alive(job.pid)
+            if not is_exiting or time.monotonic() > deadline:
                 break
             time.sleep(_POLL_S)
 
@@ -159,8 +163,10 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
             job = job_of_run(path)
             if job is not None and is_local(job.output):
                 _discard_staged(job)
-            elif job is not None and keep_record and time.time() - (path / TEMPORARY).stat().st_mtime < _KEPT_S:
-                return False
+            elif job is not None and keep_record:
+                age_s = time.time() - (path / TEMPORARY).stat().st_mtime
+                if age_s < _KEPT_S:
+                    return False
             shutil.rmtree(path, ignore_errors=True)
     return not path.exists()
 

@@ -38,12 +38,14 @@ DEPTH_MAX = 128  # Maximum nesting depth of a type.
 
 _STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 _BRACKET = re.compile(r"[\[\]{}]")
+_DEPTH_CHANGES = {"[": 1, "{": 1, "]": -1, "}": -1}
 _DECIMAL = re.compile(r"decimal -?[0-9]{1,18}")
 _ARROW_DECIMAL = re.compile(r"arrow decimal128\([0-9]{1,2}, ([0-9]{1,2})\) ")
 _ARROW_TIMESTAMP = re.compile(r"arrow timestamp\[[mn]?s(?:, tz=([^\] ]+))?\] ")
 _INTEGERS = ("int", "uint", "bigint")
 _BY_SIZE = (("int8", "int16", "int32", "int"), ("uint8", "uint16", "uint32", "uint"), ("float16", "float32", "float"))
-_WIDEST = {name: "float" if "float" in names else "int" for names in _BY_SIZE for name in names[:-1]}
+_SMALL_INTEGERS = ("int8", "int16", "int32", "uint8", "uint16", "uint32")
+_WIDEST = dict.fromkeys(_SMALL_INTEGERS, "int") | dict.fromkeys(("float16", "float32"), "float")
 
 
 def merge_types(types: Iterable[ColumnType]) -> ColumnType | None:
@@ -63,7 +65,8 @@ def is_schema(text: str) -> bool:
     """Return whether a string is a valid schema, as JSON."""
     brackets = _BRACKET.findall(_STRING.sub("", text))
     # Check the depth explicitly: the recursion limit varies between processes, and all masters must agree.
-    if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets), default=0) > DEPTH_MAX:
+    depths = accumulate(_DEPTH_CHANGES[bracket] for bracket in brackets)
+    if max(depths, default=0) > DEPTH_MAX:
         return False
     try:
         types = json.loads(text)
@@ -80,7 +83,9 @@ def _is_type(kind: object) -> bool:
         return kind[:1] in (["list"], ["tuple"]) and all(map(_is_type, kind[1:]))
     if isinstance(kind, dict):
         return all(map(_is_type, kind.values()))
-    return isinstance(kind, str) and (not kind.startswith("decimal ") or bool(_DECIMAL.fullmatch(kind)))
+    if not isinstance(kind, str):
+        return False
+    return not kind.startswith("decimal ") or bool(_DECIMAL.fullmatch(kind))
 
 
 def merge_schemas(one: str, other: str) -> str | None:
@@ -122,9 +127,9 @@ def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
             return None
         return fields
     if isinstance(one, str) and isinstance(other, str):
-        names = next((list(names) for names in _BY_SIZE if one in names and other in names), [])
-        if names:
-            return max(one, other, key=names.index)
+        for family in _BY_SIZE:
+            if one in family and other in family:
+                return max(one, other, key=family.index)
         one = _widest(one)
         other = _widest(other)
         if one == other:
@@ -143,9 +148,9 @@ def _widest(kind: str) -> str:
     if found := _ARROW_DECIMAL.match(kind):
         return f"decimal {max(SCALE, int(found[1]))}"
     if found := _ARROW_TIMESTAMP.match(kind):
-        # The writer rejects nanoseconds.
-        if found[1]:
-            return f"datetime {found[1]}"
+        zone = found[1]  # The unit does not matter, because the writer rejects nanoseconds.
+        if zone:
+            return f"datetime {zone}"
         return "datetime"
     return _WIDEST.get(kind, kind)
 
@@ -156,10 +161,15 @@ def _merge_names(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> li
     new: list[str] = []
     for name in other:
         if name in one:
-            before[name], new = new, []
+            before[name] = new
+            new = []
         else:
             new.append(name)
-    return [name for known in one for name in (*before.get(known, ()), known)] + new
+    names = []
+    for known in one:
+        names += before.get(known, [])
+        names.append(known)
+    return names + new
 
 
 def merge_text_types(one: dict[str, ColumnType], other: dict[str, ColumnType]) -> dict[str, ColumnType]:

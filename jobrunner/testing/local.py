@@ -5,7 +5,8 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -191,7 +192,8 @@ def daemons_logs(root: Path, pattern: str) -> str:
     paths = [path for path in sorted(root.glob(pattern)) if path.name in ("master.log", "worker.log")]
     parts = []
     for path in paths:
-        text = path.read_bytes()[-(_LOGS_BYTES_MAX // len(paths)) :].decode(errors="replace")
+        share = _LOGS_BYTES_MAX // len(paths)
+        text = path.read_bytes()[-share:].decode(errors="replace")
         parts.append(f"--- {path.relative_to(root)}\n{text}")
     return "\n".join(parts)
 
@@ -206,25 +208,19 @@ def wait_until(condition: Callable[[], object], *, timeout_s: float = 60.0, what
 
 
 def _kill(pid: int, number: signal.Signals) -> None:
-    try:
+    with suppress(ProcessLookupError):
         os.kill(pid, number)
-    except ProcessLookupError:
-        pass
 
 
-class _environment:
-    """A context manager that sets environment variables for the daemons started inside it."""
-
-    def __init__(self, more: Mapping[str, str]) -> None:
-        self._more = more
-        self._before: dict[str, str | None] = {}
-
-    def __enter__(self) -> None:
-        self._before = {name: os.environ.get(name) for name in self._more}
-        os.environ.update(self._more)
-
-    def __exit__(self, *exc: object) -> None:
-        for name, value in self._before.items():
+@contextmanager
+def _environment(more: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables for the daemons that are started inside the block."""
+    before = {name: os.environ.get(name) for name in more}
+    os.environ.update(more)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
             if value is None:
                 os.environ.pop(name, None)
             else:

@@ -59,13 +59,15 @@ def up(
 
     home = directory or HOME
     existing = home / "cluster.toml"
-    file = config or (existing if existing.is_file() else None)
+    if config is None and existing.is_file():
+        config = existing
     sets = list(sets or ())
-    sets += [] if masters is None else [f"cluster.masters={masters}"]
-    sets += [] if workers is None else [f"cluster.workers={workers}"]
-    if slots is not None and slots < 1:
-        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
-    settings = settings_of(ClusterOptions(), config=file, sets=sets)
+    if masters is not None:
+        sets.append(f"cluster.masters={masters}")
+    if workers is not None:
+        sets.append(f"cluster.workers={workers}")
+    _check_slots(slots)
+    settings = settings_of(ClusterOptions(), config=config, sets=sets)
     if ray:
         _up_on_ray(home, ray_address or "", settings, slots)
         return
@@ -74,6 +76,11 @@ def up(
         print(f"the existing cluster keeps its settings: {line}", file=sys.stderr)
     print(f"cluster {started.cluster_id} accepts jobs; its directory is {home}", file=sys.stderr)
     print(",".join(started.addresses))
+
+
+def _check_slots(slots: int | None) -> None:
+    if slots is not None and slots < 1:
+        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
 
 
 def _up_on_ray(home: Path, address: str, settings: "Settings", slots: int | None) -> None:
@@ -111,12 +118,12 @@ def _ray_status(where: ClusterOptions) -> "RayStatus | None":
 
     try:
         directory = locate(where).directory
-        cluster = None
-        if directory:
-            cluster = ClusterDir.read(directory)
+        if directory is None:
+            return None
+        cluster = ClusterDir.read(directory)
     except SpecError:
         return None  # `open_client` raises this error again, with more detail.
-    if cluster is None or cluster.file.ray is None:
+    if cluster.file.ray is None:
         return None
     from jobrunner.cluster.ray.launch import ray_status
 
@@ -185,8 +192,7 @@ def init(
     if len(set(parsed)) < len(parsed):
         raise SpecError(f"--address: found {', '.join(addresses)}, allowed: a distinct address for each master")
     settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
-    if slots is not None and slots < 1:
-        raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
+    _check_slots(slots)
     made = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
     print(consensus_text(consensus_view(consensus_info(settings.cluster, len(parsed)))), file=sys.stderr)
     print(f"cluster {made.cluster_id}: copy {directory} to its machines, and start its daemons there", file=sys.stderr)
@@ -225,7 +231,7 @@ def master(
     config: Annotated[
         Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
     ],
-    slot: Annotated[int, typer.Option("--id", metavar="N", help="Master id: 0, 1, 2 ...")],
+    master_id: Annotated[int, typer.Option("--id", metavar="N", help="Master id: 0, 1, 2 ...")],
     init: Annotated[
         bool,
         typer.Option("--init", help="If there is no local log, bootstrap a new group or join the running one."),
@@ -252,7 +258,9 @@ def master(
         raise SpecError("--init and --join: found both, allowed: one of them")
     from jobrunner.cluster.daemons import run_master
 
-    raise typer.Exit(run_master(config if init else _daemon_config(config), slot, init=init, join=join, bind=bind))
+    if not init:  # --init can create the file.
+        _check_config(config)
+    raise typer.Exit(run_master(config, master_id, init=init, join=join, bind=bind))
 
 
 def worker(
@@ -293,10 +301,10 @@ def worker(
     from jobrunner.cluster.daemons import WorkerOptions, run_worker
 
     options = WorkerOptions(host=host, port=port, bind=bind, slots=slots)
-    raise typer.Exit(run_worker(_daemon_config(config), number, options))
+    _check_config(config)
+    raise typer.Exit(run_worker(config, number, options))
 
 
-def _daemon_config(path: Path) -> Path:
+def _check_config(path: Path) -> None:
     if not path.is_file():
         raise SpecError(f"--config: no file {str(path)!r}")
-    return path

@@ -17,6 +17,7 @@ from jobrunner.extras import Extra
 
 if TYPE_CHECKING:
     from jobrunner.api.job import Job
+    from jobrunner.cli.target import Target
     from jobrunner.compat.steps import SideFiles
 
 # The options of `run` that these jobs have their own way to express, or that would have no effect.
@@ -63,11 +64,12 @@ def streaming(
 
     line = CommandLine.parse(words or [])
     is_remote = any(options[name] for name in ("cluster", "directory", "ray", "ray_address", "requirements"))
+    runs_here = not is_remote and not os.environ.get("JOBRUNNER_CLUSTER")
 
     def build(files: "SideFiles") -> "Job":
         from jobrunner.compat.streaming import streaming_job
 
-        return streaming_job(line, files, runs_here=not (is_remote or os.environ.get("JOBRUNNER_CLUSTER")))
+        return streaming_job(line, files, runs_here=runs_here)
 
     _run(build, "streaming", options | {"output": line.output})
 
@@ -98,7 +100,7 @@ def mrjob(
     outputs = {options["output"], *_output_dirs(arguments)} - {None}
     if len(outputs) > 1:
         raise SpecError(f"--output: found {' and '.join(sorted(outputs))}, allowed: one output")
-    output = outputs.pop() if outputs else None
+    output = next(iter(outputs), None)
 
     def build(files: "SideFiles") -> "Job":
         from jobrunner.compat.mrjob_jobs import mrjob_job
@@ -117,7 +119,7 @@ def _output_dirs(arguments: list[str]) -> list[str]:
 def _run(build: "Callable[[SideFiles], Job]", name: str, options: dict[str, Any]) -> None:
     with ExitStack() as stack:
 
-        def load() -> Any:
+        def load() -> "Target":
             from jobrunner.cli.target import Target
             from jobrunner.compat.steps import SideFiles
 

@@ -55,14 +55,14 @@ def doctor(
     for url in report.urls:
         if url.access:
             print(f"{url.url}: {_ACCESS[url.access]}", file=sys.stderr)
-    found = "no problems"
+    checked = f"checked {_count(report.masters, 'master')} and {_count(report.workers, 'worker')}"
     if report.problems:
-        found = _count(len(report.problems), "problem")
-    print(
-        f"checked {_count(report.masters, 'master')} and {_count(report.workers, 'worker')}: {found}", file=sys.stderr
-    )
-    raise typer.Exit(0 if report.ok else 1)
+        print(f"{checked}: {_count(len(report.problems), 'problem')}", file=sys.stderr)
+        raise typer.Exit(1)
+    print(f"{checked}: no problems", file=sys.stderr)
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+    if number == 1:
+        return f"1 {noun}"
+    return f"{number} {noun}s"

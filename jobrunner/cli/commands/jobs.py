@@ -55,7 +55,12 @@ def jobs(
 
     if since is not None and day is not None:
         raise SpecError("--since, --day: found both, allowed: one of them")
-    begin, end = day_of(day) if day is not None else (time_of(since) if since is not None else None, None)
+    begin = None
+    end = None
+    if day is not None:
+        begin, end = day_of(day)
+    elif since is not None:
+        begin = time_of(since)
     with open_client(where) as client:
         listed = client.jobs(user=user, name=name, states=_states(states or []), since=begin, until=end, stale=stale)
     if as_json:
@@ -67,11 +72,13 @@ def jobs(
 def _states(texts: list[str]) -> "list[JobState]":
     from jobrunner.protocol.client import JobState
 
-    try:
-        return [JobState(text.lower()) for text in texts]
-    except ValueError:
-        wrong = next(text for text in texts if text.lower() not in list(JobState))
-        raise SpecError(f"--state: found {wrong}, allowed: {', '.join(JobState)}") from None
+    states = []
+    for text in texts:
+        try:
+            states.append(JobState(text.lower()))
+        except ValueError:
+            raise SpecError(f"--state: found {text}, allowed: {', '.join(JobState)}") from None
+    return states
 
 
 _UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
@@ -80,9 +87,11 @@ _UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 def time_of(text: str, now: datetime | None = None) -> datetime:
     """Parse a relative time such as "2h", or an ISO date or datetime (UTC by default). Raises SpecError."""
     now = now or datetime.now(UTC)
+    amount = text[:-1]
+    unit = _UNITS.get(text[-1:])
     try:
-        if text[:-1].isdecimal() and text[-1:] in _UNITS:
-            return now - timedelta(**{_UNITS[text[-1]]: int(text[:-1])})
+        if unit and amount.isdecimal():
+            return now - timedelta(**{unit: int(amount)})
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise SpecError(f"--since: found {text!r}, allowed: 30m, 2h, 3d, 1w, 2026-11-22 or 2026-11-22T18:00") from None
@@ -181,7 +190,7 @@ def history(
         ),
     ],
     as_json: JsonOpt = False,
-) -> None:  # fmt: skip
+) -> None:
     """Show the event history of a job, task, lock or cluster.
 
     The cluster's history lists workers and masters joining and leaving.
@@ -200,11 +209,10 @@ def history(
     with open_client(where) as client:
         if what == CLUSTER:
             value, text = _cluster_history(client)
+        elif what.startswith(LOCK_PREFIX):
+            value, text = _lock_history(client, what)
         else:
-            if what.startswith(LOCK_PREFIX):
-                value, text = _lock_history(client, what)
-            else:
-                value, text = _job_history(client, what)
+            value, text = _job_history(client, what)
     print(to_json(value) if as_json else text)
 
 

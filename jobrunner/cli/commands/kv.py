@@ -90,8 +90,11 @@ def delete(where: ClusterOptions, key: KeyArg, if_modified: IfModifiedOpt = None
     """
     with open_client(where) as client:
         deleted = client.kv.delete(key, if_modified=if_modified)
-    if not deleted:
-        raise Refused(f"no key {key}" + ("" if if_modified is None else f" of revision {if_modified}"))
+    if deleted:
+        return
+    if if_modified is None:
+        raise Refused(f"no key {key}")
+    raise Refused(f"no key {key} of revision {if_modified}")
 
 
 @kv.command("list")

@@ -97,10 +97,11 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
         try:
             while held.state is LeaseState.HELD:
                 if dead := reap_child(process.pid):
-                    status = process.returncode = dead[1]
+                    _, status = dead
+                    process.returncode = status
                     if status >= 0:
                         return status
-                    return 128 - status
+                    return 128 - status  # As a shell reports a signal.
                 time.sleep(_POLL_S)
             return None
         finally:

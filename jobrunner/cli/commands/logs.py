@@ -57,19 +57,21 @@ def logs(
     with open_client(where) as client:
         wanted = find_path(client, what)
         located = located.with_settings(client.settings)
-        has_store = bool(client.settings.worker.logs_url)
-        if has_store:
+        others = []
+        if client.settings.worker.logs_url:
             others = [one.address for one in client.cluster().workers if one.state != "lost"]
-        else:
-            others = []
         while True:
             ended = not follow or _job_ended(client, wanted)  # Check first, so that no final lines are missed.
             _print_all(client, located, wanted, printer, failed=failed, others=others)
             if ended:
                 break
             time.sleep(_FOLLOW_S)
-    if not printer.has_attempts:
-        print("there is no such attempt" if not failed else "no attempt has failed", file=sys.stderr)
+    if printer.has_attempts:
+        return
+    if failed:
+        print("no attempt has failed", file=sys.stderr)
+    else:
+        print("there is no such attempt", file=sys.stderr)
 
 
 class Printer(msgspec.Struct):
@@ -85,7 +87,7 @@ class Printer(msgspec.Struct):
         self._head(f"{info.attempt} {stream} ({info.state})")
         self.offsets[key] = self.offsets.get(key, 0) + len(data)
         text = data.decode(errors="replace")
-        print(text, end="" if text.endswith("\n") else "\n", flush=True)
+        print(text.removesuffix("\n"), flush=True)
 
     def write_traceback(self, info: "AttemptInfo", alike: "Sequence[AttemptInfo]") -> None:
         """Print a traceback once, listing `alike`, the attempts currently known to share it."""
@@ -93,9 +95,9 @@ class Printer(msgspec.Struct):
             return
         first = self.tracebacks.setdefault(info.traceback, info.attempt)
         names = [str(one.attempt) for one in alike if (one.attempt, "traceback") not in self.offsets]
-        shown = ", ".join(names[:_NAMED_MAX]) + (
-            f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-        )
+        shown = ", ".join(names[:_NAMED_MAX])
+        if len(names) > _NAMED_MAX:
+            shown += f" and {len(names) - _NAMED_MAX} more"
         self.offsets |= {(one.attempt, "traceback"): 0 for one in alike}
         if first != info.attempt:
             self._head(f"{shown} traceback ({info.state}): the same as that of {first}")
@@ -105,9 +107,12 @@ class Printer(msgspec.Struct):
 
     def _head(self, text: str) -> None:
         heading = f"==> {text} <=="
-        if heading != self.heading:
-            print(("\n" if self.heading else "") + heading, flush=True)
-            self.heading = heading
+        if heading == self.heading:
+            return
+        if self.heading:
+            print()
+        print(heading, flush=True)
+        self.heading = heading
 
 
 def _print_all(
@@ -129,11 +134,16 @@ def _print_all(
         for stream in STREAMS:
             if stream == "traceback" and info.traceback:
                 continue
-            for data in _read(located, info, stream, printer.offsets.get((info.attempt, stream), 0), others):
+            offset = printer.offsets.get((info.attempt, stream), 0)
+            for data in _read(located, info, stream, offset, others):
                 printer.write(info, stream, data)
-            wrote |= (info.attempt, stream) in printer.offsets
+            if (info.attempt, stream) in printer.offsets:
+                wrote = True
         if not wrote and info.state != "running":
-            for stream, text in (("tail", info.tail), ("traceback", "" if info.traceback else info.message)):
+            kept_by_masters = {"tail": info.tail}
+            if not info.traceback:
+                kept_by_masters["traceback"] = info.message
+            for stream, text in kept_by_masters.items():
                 if text and (info.attempt, stream) not in printer.offsets:
                     printer.write(info, stream, text.encode())
         if info.traceback:
@@ -174,8 +184,10 @@ def _read(
         except OSError:
             continue
         return
-    if located.directory is not None and (data := _from_directory(located.directory, info, stream, offset)):
-        yield data
+    if located.directory is not None:
+        data = _from_directory(located.directory, info, stream, offset)
+        if data:
+            yield data
 
 
 def _from_worker(located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int) -> bytes:

@@ -110,7 +110,10 @@ def backup(
         write_private(file, data)
     except OSError as error:
         raise SpecError(f"{file}: cannot be written: {error.strerror or error}") from error
-    print(to_json(_backup_object(file, made, len(data))) if as_json else _backup_text(file, made, len(data)))
+    if as_json:
+        print(to_json(_backup_object(file, made, len(data))))
+    else:
+        print(_backup_text(file, made, len(data)))
 
 
 def restore(
@@ -154,29 +157,29 @@ def restore(
     from jobrunner.cli.output.present import to_json
     from jobrunner.client.client import parse_addresses
     from jobrunner.cluster.recovery import restore_cluster, wall_ms
-    from jobrunner.master.group.backup import decode_backup, state_of
+    from jobrunner.master.group.backup import decode_backup
 
     saved = decode_backup(_read(file), str(file))
-    parsed = parse_addresses(addresses) if addresses else []
-    if parsed and masters not in (None, len(parsed)):
-        raise SpecError(f"--masters: found {masters}, allowed: {len(parsed)}, as many as --address, or nothing")
+    parsed: tuple[str, ...] = ()
+    if addresses:
+        parsed = parse_addresses(addresses)
+        if masters not in (None, len(parsed)):
+            raise SpecError(f"--masters: found {masters}, allowed: {len(parsed)}, as many as --address, or nothing")
+        masters = len(parsed)
     sets = list(sets or ())
     if workers is not None:
         if workers < 0:
             raise SpecError(f"--workers: found {workers}, allowed: 0 and above")
         sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add the rest.
-    settings = _restored_settings(saved, masters=len(parsed) or masters, config=config, sets=sets)
+    settings = _restored_settings(saved, masters=masters, config=config, sets=sets)
     count = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
     cluster = restore_cluster(
         saved, str(file), directory.absolute(), settings, workers=count, now_ms=wall_ms(), addresses=parsed
     )
-    for job in state_of(saved, str(file)).active.values():
-        if not job.ended:
-            print(
-                f"job {job.submit.job} ({job.submit.name}) will resume and write {job.submit.output}", file=sys.stderr
-            )
-    start = f"copy {directory} to its machines, and start all its daemons there"
-    if not parsed:
+    _print_unfinished_jobs(saved, file)
+    if parsed:
+        start = f"copy {directory} to its machines, and start all its daemons there"
+    else:
         start = f"start it: jobrunner cluster up --dir {directory}"
     print(f"a new cluster, from {_age_text(saved)}; {start}", file=sys.stderr)
     if as_json:
@@ -226,9 +229,10 @@ def recover(
         print(to_json(_recovery_object(recovery, done=yes)))
     if not yes:
         raise SpecError("nothing was changed; pass --yes to create the new masters")
-    start = f"start it: jobrunner cluster up --dir {home}"
     if is_by_hand:
         start = f"copy {home} to all its machines, in place of the directories there, and start the daemons there"
+    else:
+        start = f"start it: jobrunner cluster up --dir {home}"
     print(f"done; {start}", file=sys.stderr)
 
 
@@ -271,6 +275,15 @@ def _restored_settings(
 # --- output ----------------------------------------------------------------------------------------------------------
 
 
+def _print_unfinished_jobs(backup: "Backup", file: Path) -> None:
+    from jobrunner.master.group.backup import state_of
+
+    for job in state_of(backup, str(file)).active.values():
+        if not job.ended:
+            submit = job.submit
+            print(f"job {submit.job} ({submit.name}) will resume and write {submit.output}", file=sys.stderr)
+
+
 def _age_text(backup: "Backup") -> str:
     from jobrunner.system.clock import rfc3339
 
@@ -295,19 +308,18 @@ def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]
 
 def _backup_text(file: Path, backup: "Backup", size: int) -> str:
     about = backup.about
-    doubt = " (no quorum: entries committed later are missing)"
-    if about.complete:
-        doubt = ""
-    return f"{file}: {size} bytes, cluster {about.cluster_id} up to entry {about.index} of epoch {about.epoch}{doubt}"
+    text = f"{file}: {size} bytes, cluster {about.cluster_id} up to entry {about.index} of epoch {about.epoch}"
+    if not about.complete:
+        text += " (no quorum: entries committed later are missing)"
+    return text
 
 
 def _master_line(master: "SurvivingMaster") -> str:
     if master.log is None:
-        log = ""
-    else:
-        log = f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
-    if master.problem or master.log is None:
-        return f"master {master.master_id}: cannot be used: {master.problem}" + (f" ({log})" if log else "")
+        return f"master {master.master_id}: cannot be used: {master.problem}"
+    log = f"log up to entry {master.log.last_index} of epoch {master.log.last_term}"
+    if master.problem:
+        return f"master {master.master_id}: cannot be used: {master.problem} ({log})"
     return f"master {master.master_id}: {log}, known to be committed up to {master.log.commit}"
 
 
@@ -326,16 +338,22 @@ def _recovery_object(recovery: "Recovery", *, done: bool) -> dict[str, object]:
         "cluster_id": recovery.cluster.cluster_id,
         "from": recovery.best.master_id,
         "may_be_lost": not recovery.has_quorum,
-        "masters": [
-            {
-                "id": master.master_id,
-                "usable": not master.problem,
-                "last_index": master.log.last_index if master.log else None,
-                "commit_index": master.log.commit if master.log else None,
-                "problem": master.problem or None,
-            }
-            for master in recovery.masters
-        ],
+        "masters": [_master_object(master) for master in recovery.masters],
+    }
+
+
+def _master_object(master: "SurvivingMaster") -> dict[str, object]:
+    last_index = None
+    commit_index = None
+    if master.log is not None:
+        last_index = master.log.last_index
+        commit_index = master.log.commit
+    return {
+        "id": master.master_id,
+        "usable": not master.problem,
+        "last_index": last_index,
+        "commit_index": commit_index,
+        "problem": master.problem or None,
     }
 
 
@@ -411,7 +429,7 @@ def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
     home = directory or HOME
     if not (home / "cluster.json").is_file():
         raise SpecError(f"--dir: no cluster directory {str(home)!r}")
-    where = ClusterOptions(None, home, None, connect_timeout)
+    where = ClusterOptions(directory=home, connect_timeout_s=connect_timeout)
     return settings_of(where, config=home / "cluster.toml", sets=()).limits.connect_timeout_ms / 1000
 
 
@@ -419,7 +437,7 @@ def _show(directory: DirOpt, connect_timeout: ConnectTimeoutOpt, *, as_json: boo
     from jobrunner.cli.output.present import masters_text, to_json
     from jobrunner.protocol.cluster import cluster_view
 
-    with open_client(ClusterOptions(None, directory or HOME, None, connect_timeout)) as client:
+    with open_client(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout)) as client:
         info = client.cluster()
     print(to_json({"masters": cluster_view(info).masters}) if as_json else masters_text(info))
 

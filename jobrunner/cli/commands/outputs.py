@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from jobrunner.cli.connect import ClusterOptions, client_settings, locate, open_client
+from jobrunner.cli.connect import ClusterOptions, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
 from jobrunner.errors import CommitRefused, CorruptData, SpecError, Unavailable
 
@@ -45,7 +45,10 @@ def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as
         print(to_json({"jobs": rows}))
     else:
         for one in recovered:
-            print(f"job {one.job}: {one.outcome}" + (f": {one.detail}" if one.detail else ""))
+            line = f"job {one.job}: {one.outcome}"
+            if one.detail:
+                line += f": {one.detail}"
+            print(line)
         if not recovered:
             print("nothing to recover")
     refused = [one for one in recovered if one.outcome is RecoveryOutcome.REFUSED]
@@ -97,14 +100,15 @@ def _gc_output(where: ClusterOptions, output: str, *, delete: bool, yes: bool) -
     try:
         location = committer_at(output).open_location(output)
         leftovers = location.leftovers()
-        running = _running(where) if leftovers else set()
+        if not leftovers:
+            print("no leftovers from dead jobs")
+            return
+        running = _running(where)
         needed = {one.job for one in leftovers if one.is_decided or one.job in running}
         # Unfinished uploads do not identify their job, so keep them all while any job might need one.
         unneeded = [one for one in leftovers if one.job not in needed and (one.job or not needed)]
         for one in leftovers:
             print(_line(one, running, output))
-        if not leftovers:
-            print("no leftovers from dead jobs")
         if not delete or not unneeded:
             return
         if not yes:
@@ -145,16 +149,21 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
         shared = checkpoint_store(canonical_url(checkpoint))
     stores: list[Store] = [cache_store()]
     if _has_cluster(where):
+        located = locate(where)
+        settings = settings_of(ClusterOptions(), config=located.settings_file, sets=())
         # A stopped cluster must not delay `gc` for the whole of limits.connect_timeout_ms.
-        timeout_s = where.connect_timeout_s or client_settings(where).probe_timeout_s
+        timeout_s = where.connect_timeout_s or settings.probe_timeout_s
         try:
             with open_client(replace(where, connect_timeout_s=timeout_s)) as client:
                 stores += client.kept_work(user, "").stores
                 running = {job.id for job in client.jobs() if not job.cleaned_up}
         except Unavailable:
             print("the cluster is not reachable: skipping its workers on other machines", file=sys.stderr)
-            stores += stores_in_cluster_directory(directory) if (directory := locate(where).directory) else []
-    for store in [*stores, *filter(None, [shared])]:
+            if located.directory is not None:
+                stores += stores_in_cluster_directory(located.directory)
+    if shared is not None:
+        stores.append(shared)
+    for store in stores:
         try:
             for lineage in store.lineages(scope_of(user, output and canonical_url(output))):
                 if not store.names(lineage):  # Some object stores list deleted directories for a while.
@@ -214,9 +223,9 @@ def _line(one: "Leftover", running: set[str], output: str) -> str:
         what = f"{len(one.uploads)} unfinished uploads"
     if one.job in running:
         return f"{what}; still running"
-    return what + (
-        f"; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it" if one.is_decided else ""
-    )
+    if one.is_decided:
+        return f"{what}; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it"
+    return what
 
 
 def unreadable(output: str, error: OSError) -> SpecError:
@@ -254,23 +263,22 @@ def verify(
     except OSError as error:
         raise unreadable(output, error) from error
     if as_json:
-        print(
-            to_json(
-                {
-                    "output": report.path,
-                    "ok": report.ok,
-                    "job": report.job,
-                    "parts": report.parts,
-                    "records": report.records,
-                    "bytes": report.bytes,
-                    "problems": report.problems,
-                }
-            )
-        )
+        result = {
+            "output": report.path,
+            "ok": report.ok,
+            "job": report.job,
+            "parts": report.parts,
+            "records": report.records,
+            "bytes": report.bytes,
+            "problems": report.problems,
+        }
+        print(to_json(result))
     if not report.ok:
         for problem in report.problems:
             print(problem, file=sys.stderr)
         raise CorruptData(f"{report.path} does not match its manifest; problems found: {len(report.problems)}")
     if not as_json:
-        job = f"job {report.job}, " if report.job else ""  # A table may have only files from other writers.
-        print(f"{report.path} is intact: {job}{report.parts} parts, {report.records} records")
+        summary = f"{report.parts} parts, {report.records} records"
+        if report.job:  # A table may have only files from other writers.
+            summary = f"job {report.job}, {summary}"
+        print(f"{report.path} is intact: {summary}")

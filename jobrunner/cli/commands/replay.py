@@ -78,11 +78,8 @@ def replay(
         home = Path(scratch, "home")
         home.mkdir()
         prepared = _prepare(where, attempt, target, home)
-        # The job may change the current directory.
         if output is not None:
-            output = output.absolute()
-        else:
-            output = None
+            output = output.absolute()  # The job may change the current directory.
         began = time.monotonic()
         done = _run(attempt, prepared, final=output is not None, debug=debug)
         print(f"{attempt} succeeded locally in {time.monotonic() - began:.2f} s: {_summary(done)}", file=sys.stderr)
@@ -97,10 +94,9 @@ def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
     job, slash, rest = what.partition("/")
     if is_job_prefix(job):
         directory = locate(where).directory
+        known = []
         if directory is not None:
             known = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")]
-        else:
-            known = []
         if not known:
             with open_client(where) as client:
                 return find_path(client, what)
@@ -119,17 +115,26 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home
     from jobrunner.runtime.replay import Replay, plan_of
 
     plan_file, code_file, located, stores = _find_plan_and_code(where, attempt, home.parent)
-    plan = plan_of(plan_file, attempt)[0]
+    plan, _ = plan_of(plan_file, attempt)
     submitted = Path(code_file).read_bytes()
-    plan, code = plan_replay(plan, submitted, attempt, stores, load_target(target).job if target else None)
-    files = [str(home.with_name(name)) for name in ("plan", "code")]
-    Path(files[0]).write_bytes(encode_plan(plan))
-    Path(files[1]).write_bytes(code)
+    corrected = None
+    if target:
+        corrected = load_target(target).job
+    plan, code = plan_replay(plan, submitted, attempt, stores, corrected)
+    new_plan_file = home.with_name("plan")
+    new_plan_file.write_bytes(encode_plan(plan))
+    new_code_file = home.with_name("code")
+    new_code_file.write_bytes(code)
     for blob in plan.large_blobs.values():  # They are expected next to the plan.
         if not home.with_name(blob).exists():
             home.with_name(blob).symlink_to(Path(plan_file).absolute().with_name(blob))
     return Replay(
-        files[0], files[1], home, lambda text: print(text, file=sys.stderr), located.token, located.certificates
+        plan_file=str(new_plan_file),
+        code_file=str(new_code_file),
+        home=home,
+        log=lambda text: print(text, file=sys.stderr),
+        cluster_token=located.token,
+        certificates=located.certificates,
     )
 
 
@@ -167,11 +172,11 @@ def _find_plan_and_code(
         except OSError:
             continue
         return str(scratch / "plan"), str(scratch / "code"), located, kept.stores
+    if not failed:
+        raise SpecError(f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept")
     raise SpecError(
         f"{attempt}: code not available: only the workers where the job failed keep it, and none is reachable "
         f"({len(failed)} failed attempts)"
-        if failed
-        else f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept"
     )
 
 

@@ -36,7 +36,8 @@ token = typer.Typer(
 )
 RoleName = Literal["view", "submit", "operate"]
 NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
-_SOON_S, _LATER_S = 60, 600  # Ticket lifetime if we open the browser, and if the user does.
+_SOON_S = 60  # Ticket lifetime if we open the browser.
+_LATER_S = 600  # Ticket lifetime if the user does.
 _DAY_S = 86_400
 _DAYS_MAX = 3_650
 
@@ -78,11 +79,12 @@ def ui(
         if what:
             query = _query_of(find_path(client, what))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
-    wanted = _TicketRequest(role, user, _SOON_S if browser and _has_browser() else _LATER_S)
-    addresses = sorted(located.addresses, key=lambda each: each != leader_address(info))
+    opens = browser and _has_browser()
+    wanted = _TicketRequest(role=role, user=user, seconds=_SOON_S if opens else _LATER_S)
+    addresses = sorted(located.addresses, key=lambda each: each != leader_address(info))  # The leader first.
 
     def show(address: str, ticket: str) -> None:
-        _show(f"http://{address}/{query}#t={ticket}", address, opens=browser)
+        _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
 
     if port is None and certificates_of(settings.cluster) is None and all(map(_is_loopback, addresses)):
         show(*_request_ticket(addresses, located.token, wanted, timeout_s=settings.probe_timeout_s))
@@ -165,14 +167,16 @@ def _has_browser() -> bool:
 
 
 def _show(url: str, address: str, *, opens: bool) -> None:
-    """Print the web UI's URL, and open it if a browser is available. `address` is host:port."""
+    """Print the web UI's URL, and with `opens` show it in a browser. `address` is host:port."""
     print(url, flush=True)
-    if opens and _has_browser():
+    if opens:
         import webbrowser
 
         webbrowser.open(url)
     elif connection := os.environ.get("SSH_CONNECTION", "").split():
-        tunnel = f"ssh -N -L {address.rpartition(':')[2]}:{address} {getpass.getuser()}@{connection[2]}"
+        server = connection[2]  # After the client's address and port.
+        _, _, port = address.rpartition(":")
+        tunnel = f"ssh -N -L {port}:{address} {getpass.getuser()}@{server}"
         print(f"to open it from your own machine, first run this there: {tunnel}", file=sys.stderr)
 
 
@@ -202,7 +206,9 @@ def create(
     located = locate(where)
     with open_client(where) as client:
         found = client.kv.get(generation_key(name))
-    generation = found.modified if found else 0
+    generation = 0
+    if found is not None:
+        generation = found.modified
     grant = Grant(
         kind=GrantKind.TOKEN,
         role=WebRole[role.upper()],

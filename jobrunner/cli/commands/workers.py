@@ -1,13 +1,16 @@
 """The `workers` subcommands: `list`, `drain`, `resume` and `forget`."""
 
 import time
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from jobrunner.cli.connect import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
 from jobrunner.errors import SpecError, Unavailable
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.cluster import Draining
 
 workers = typer.Typer(
     help="List, drain, resume and forget workers.\n\n\b\nExample:\n  jobrunner workers list",
@@ -68,15 +71,12 @@ def drain(
             if left.drained or wait is None:
                 break
             if time.monotonic() > deadline:
-                raise Unavailable(
-                    f"worker {worker} is not drained after {wait:g} s: {_remaining_work(left.running, left.needed)}"
-                )
+                raise Unavailable(f"worker {worker} is not drained after {wait:g} s: {_remaining_work(left)}")
             time.sleep(_POLL_S)
-    print(
-        f"worker {worker} is drained and can be stopped"
-        if left.drained
-        else f"worker {worker}: {_remaining_work(left.running, left.needed)}"
-    )
+    if left.drained:
+        print(f"worker {worker} is drained and can be stopped")
+    else:
+        print(f"worker {worker}: {_remaining_work(left)}")
 
 
 @workers.command("resume")
@@ -109,5 +109,5 @@ def forget(where: ClusterOptions, worker: WorkerArg) -> None:
     print(f"worker {worker} is no longer listed as lost")
 
 
-def _remaining_work(running: int, needed: int) -> str:
-    return f"{running} attempts running, {needed} of its map outputs are needed"
+def _remaining_work(left: "Draining") -> str:
+    return f"{left.running} attempts running, {left.needed} of its map outputs are needed"

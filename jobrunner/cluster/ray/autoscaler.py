@@ -21,6 +21,7 @@ from collections.abc import Collection
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.members import Group, group_of
@@ -41,6 +42,7 @@ from jobrunner.cluster.ray.placement import (
     actors_of,
     common_options,
     daemon_actor,
+    finished_calls,
     keep_actor,
     master_names,
     ray_ref,
@@ -74,9 +76,9 @@ class Autoscaler:
     """The actor class instantiated by `autoscaler_actor`."""
 
     def __init__(self, spec: bytes) -> None:
-        ray: Any = importlib.import_module("ray")
         self._spec = msgspec.msgpack.decode(spec, type=DaemonSpec)
-        self._home = home_of(self._spec.root, ray.get_runtime_context().get_node_id(), self._spec.cluster_id)
+        node = import_ray().get_runtime_context().get_node_id()
+        self._home = home_of(self._spec.root, node, self._spec.cluster_id)
         self._stopping = threading.Event()
         self._idle_since: dict[int, float] = {}
         self._started: set[int] = set()  # Workers that this process has started.
@@ -128,10 +130,9 @@ class Autoscaler:
         info = await group.masters.call(GetCluster(), deadline_s=group.timeout_s)
         assert isinstance(info, ClusterInfo), info
         actors = await asyncio.to_thread(actors_of, cluster)
+        draining = {}
         if leaving:
             draining = await asyncio.to_thread(_on_draining_nodes, actors, leaving)
-        else:
-            draining = {}
         await _transfer_leadership(group, info, _of_role(draining, "master"))
         worker_actors = _of_role(actors, "worker")
         workers = self._workers(worker_actors, info.workers, _of_role(draining, "worker"), time.monotonic())
@@ -153,10 +154,9 @@ class Autoscaler:
         plan = plan_workers(workers, queued, limits)
         await self._apply_plan(cluster, group, plan, worker_actors)
         placed = sum(worker.live for worker in workers)
+        bundles = []
         if plan.wanted > placed:
             bundles = [worker_bundle(cluster)] * plan.wanted
-        else:
-            bundles = []
         await asyncio.to_thread(self._request_nodes, bundles)
 
     def _workers(
@@ -165,25 +165,21 @@ class Autoscaler:
         known = {info.id: info for info in infos if info.state != "lost"}
         workers = []
         for number in actors:
-            info = known.get(number)
-            busy = info is not None and bool(info.running)
-            if not busy:
-                since = self._idle_since.setdefault(number, now)
-            else:
-                since = self._idle_since.pop(number, now)
-            draining = info is not None and info.state == "draining" and info.reason == REASON
-            workers.append(
-                Worker(
-                    number=number,
-                    live=info is not None,
-                    running=len(info.running) if info else 0,
-                    needed=info.needed if info else 0,
-                    draining=draining,
-                    idle_s=0.0 if busy else now - since,
-                    node_draining=number in node_deadlines,
-                    left_s=node_deadlines.get(number, math.inf),
-                )
+            worker = Worker(
+                number=number, node_draining=number in node_deadlines, left_s=node_deadlines.get(number, math.inf)
             )
+            info = known.get(number)
+            if info is not None:
+                is_drained_by_us = info.state == "draining" and info.reason == REASON
+                worker = replace(
+                    worker, live=True, running=len(info.running), needed=info.needed, draining=is_drained_by_us
+                )
+            if worker.running:
+                self._idle_since.pop(number, None)
+            else:
+                since = self._idle_since.setdefault(number, now)
+                worker = replace(worker, idle_s=now - since)
+            workers.append(worker)
         self._idle_since = {number: since for number, since in self._idle_since.items() if number in actors}
         return workers
 
@@ -191,13 +187,18 @@ class Autoscaler:
         for number in plan.start:
             actors[number] = await asyncio.to_thread(daemon_actor, cluster, "worker", number)
             logger.info("added worker %d", number)
-        for number in [number for number in actors if number not in self._started and number not in plan.stop]:
-            actors[number].start.remote(read_files(self._home))  # Not awaited: it may not be placed yet.
-            self._started.add(number)
-        for number, on in [*((n, True) for n in plan.drain), *((n, False) for n in plan.resume)]:
+        for number, actor in actors.items():
+            if number not in self._started and number not in plan.stop:
+                actor.start.remote(read_files(self._home))  # Not awaited: it may not be placed yet.
+                self._started.add(number)
+        for number in plan.drain:
             with contextlib.suppress(Refused):  # The worker has just exited.
-                await group.masters.call(DrainWorker(number, on, REASON), deadline_s=group.timeout_s)
-                logger.info("worker %d %s", number, "drains" if on else "is needed again")
+                await group.masters.call(DrainWorker(number, True, REASON), deadline_s=group.timeout_s)
+                logger.info("worker %d drains", number)
+        for number in plan.resume:
+            with contextlib.suppress(Refused):
+                await group.masters.call(DrainWorker(number, False, REASON), deadline_s=group.timeout_s)
+                logger.info("worker %d is needed again", number)
         for number in plan.move:
             await asyncio.to_thread(_end, actors[number], restart=True)
             logger.info("moving worker %d off its node", number)
@@ -210,7 +211,7 @@ class Autoscaler:
     def _request_nodes(self, bundles: list[dict[str, float]]) -> None:
         """Request capacity for these bundles from Ray's autoscaler. An empty list cancels the request."""
         if bundles != self._requested:
-            sdk: Any = importlib.import_module("ray.autoscaler.sdk")
+            sdk = importlib.import_module("ray.autoscaler.sdk")
             sdk.request_resources(bundles=bundles)
             self._requested = bundles
 
@@ -225,7 +226,8 @@ def open_tasks(job: JobStatus) -> int:
     left = {stage.name: stage for stage in job.stages if stage.done < stage.tasks}
     runnable = [stage for stage in left.values() if not any(edge.source in left for edge in stage.edges)]
     waiting = sum(stage.tasks - stage.done - stage.running for stage in runnable)
-    return waiting * max(1, -(-job.resources.milli_cpus // 1000))
+    slots_per_task = max(1, math.ceil(job.resources.milli_cpus / 1000))
+    return waiting * slots_per_task
 
 
 async def _jobs(group: Group) -> list[JobStatus]:
@@ -234,7 +236,7 @@ async def _jobs(group: Group) -> list[JobStatus]:
     while True:
         page = await group.masters.call(ListJobs(after=last), deadline_s=group.timeout_s)
         assert isinstance(page, JobList), page
-        jobs = jobs + page.jobs
+        jobs += page.jobs
         last = page.last
         if not page.more:
             return jobs
@@ -249,16 +251,14 @@ def _on_draining_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dic
     """Return the actors on draining nodes by name, with the seconds until each node is removed."""
     ray = import_ray()
     calls = {name: actor.status.remote() for name, actor in actors.items() if not name.endswith(AUTOSCALER)}
-    if calls:
-        ready, _ = ray.wait(list(calls.values()), num_returns=len(calls), timeout=_CALL_TIMEOUT_S)
-    else:
-        ready, _ = ([], [])
+    ready = finished_calls(list(calls.values()), timeout_s=_CALL_TIMEOUT_S)
     seconds: dict[str, float] = {}
     for name, call in calls.items():
         if call in ready:
             with contextlib.suppress(ray.exceptions.RayError):
                 status: DaemonStatus = ray.get(call)
-                seconds |= {name: leaving[status.node]} if status.node in leaving else {}
+                if status.node in leaving:
+                    seconds[name] = leaving[status.node]
     return seconds
 
 
@@ -292,4 +292,5 @@ def autoscaler_actor(cluster: ClusterDir) -> Any:
         namespace=ray_ref(cluster).namespace,
     )
     options = common_options(cluster, spec.name_of()) | {"num_cpus": 0}
-    return keep_actor(cluster, import_ray().remote(Autoscaler).options(**options).remote(msgspec.msgpack.encode(spec)))
+    actor_class = import_ray().remote(Autoscaler).options(**options)
+    return keep_actor(cluster, actor_class.remote(msgspec.msgpack.encode(spec)))

@@ -33,8 +33,9 @@ class Worker(msgspec.Struct, frozen=True):
 
     def may_stop(self, leave_s: float) -> bool:
         """Return True if the worker is no longer needed or its node is about to be removed."""
-        done = self.draining and not self.running and not self.needed
-        return self.live and (done or (self.node_draining and self.left_s <= leave_s))
+        is_drained = self.draining and not self.running and not self.needed
+        is_out_of_time = self.node_draining and self.left_s <= leave_s
+        return self.live and (is_drained or is_out_of_time)
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -51,32 +52,42 @@ class Plan(msgspec.Struct, frozen=True):
 def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Plan:
     """Plan for an autoscaled cluster. `queued` is the number of tasks waiting only for slots."""
     running = sum(worker.running for worker in workers)
-    tasks = running + queued
-    wanted = min(limits.most, max(limits.least, -(-tasks // limits.slots)))
-    plan = Plan(wanted)
-    plan.drain.extend(w.number for w in workers if w.node_draining and w.live and not w.draining)
-    plan.stop.extend(w.number for w in workers if w.may_stop(limits.leave_s))
-    remaining = [w for w in workers if not w.node_draining and not w.draining]
+    needed = math.ceil((running + queued) / limits.slots)
+    wanted = min(limits.most, max(limits.least, needed))
+    plan = Plan(wanted, drain=_to_drain(workers))
+    remaining = [worker for worker in workers if not worker.node_draining and not worker.draining]
     missing = wanted - len(remaining)
     if missing > 0:
-        back = sorted(w.number for w in workers if w.draining and w.live and not w.node_draining)[:missing]
-        plan.resume.extend(back)
-        plan.stop[:] = [number for number in plan.stop if number not in back]
-        taken = {w.number for w in workers}
-        free = (number for number in range(len(taken) + missing) if number not in taken)
-        plan.start.extend(number for number, _ in zip(free, range(missing - len(back)), strict=False))
-    idle = sorted((w for w in remaining if not w.running and w.idle_s >= limits.idle_s), key=lambda w: -w.number)
-    for worker in idle[: max(0, -missing)]:
-        (plan.drain if worker.live else plan.stop).append(worker.number)
+        resumable = [
+            worker.number for worker in workers if worker.draining and worker.live and not worker.node_draining
+        ]
+        plan.resume.extend(sorted(resumable)[:missing])
+        taken = {worker.number for worker in workers}
+        free = [number for number in range(len(taken) + missing) if number not in taken]
+        plan.start.extend(free[: missing - len(plan.resume)])
+    for worker in workers:
+        if worker.may_stop(limits.leave_s) and worker.number not in plan.resume:
+            plan.stop.append(worker.number)
+    idle = [worker for worker in remaining if not worker.running and worker.idle_s >= limits.idle_s]
+    idle.sort(key=lambda worker: worker.number, reverse=True)
+    surplus = max(0, -missing)
+    for worker in idle[:surplus]:
+        if worker.live:
+            plan.drain.append(worker.number)
+        else:
+            plan.stop.append(worker.number)
     return plan
 
 
 def plan_moves(workers: Collection[Worker], leave_s: float) -> Plan:
     """Plan for a fixed-size cluster, whose workers only move off draining nodes."""
-    plan = Plan(len(workers))
-    plan.drain.extend(w.number for w in workers if w.node_draining and w.live and not w.draining)
-    plan.move.extend(w.number for w in workers if w.node_draining and w.may_stop(leave_s))
-    return plan
+    movable = [worker.number for worker in workers if worker.node_draining and worker.may_stop(leave_s)]
+    return Plan(len(workers), drain=_to_drain(workers), move=movable)
+
+
+def _to_drain(workers: Collection[Worker]) -> list[int]:
+    """Return the workers that still accept tasks although their nodes are draining."""
+    return [worker.number for worker in workers if worker.node_draining and worker.live and not worker.draining]
 
 
 def better_leader(leader: int | None, followers: Collection[int], draining: Collection[int]) -> int | None:

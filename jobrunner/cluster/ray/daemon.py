@@ -13,7 +13,6 @@ cluster.json recording that all of them exist.
 """
 
 import contextlib
-import importlib
 import json
 import logging
 import os
@@ -45,6 +44,7 @@ from jobrunner.cluster.directory import (
     write_private,
 )
 from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
+from jobrunner.cluster.ray.head import import_ray
 from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
 from jobrunner.protocol.host import is_loopback
@@ -126,12 +126,14 @@ def write_files(home: Path, files: dict[str, bytes], *, overwrite: bool = False)
         for name in sorted(files, key=lambda name: name == CLUSTER_FILE):
             write_private(home / name, files[name])
             if name == SETTINGS_FILE and set(_CERTIFICATES.values()) <= set(files):
-                write_private(home / name, dump_toml(with_certificates_in(read_settings(home / name), home)).encode())
+                settings = with_certificates_in(read_settings(home / name), home)
+                write_private(home / name, dump_toml(settings).encode())
 
 
 def with_certificates_in(settings: Settings, directory: Path) -> Settings:
     paths = {setting: str((directory / name).absolute()) for setting, name in _CERTIFICATES.items()}
-    return msgspec.structs.replace(settings, cluster=msgspec.structs.replace(settings.cluster, **paths))
+    section = msgspec.structs.replace(settings.cluster, **paths)
+    return msgspec.structs.replace(settings, cluster=section)
 
 
 # --- daemon ----------------------------------------------------------------------------------------------------------
@@ -140,7 +142,8 @@ logger = logging.getLogger(__name__)
 
 # Exit statuses that a restart would only repeat.
 FINAL_STATUSES = frozenset({CorruptData.exit_status, StorageFailed.exit_status, LogTooNew.exit_status})
-_BACKOFF_S, _BACKOFF_S_MAX = 0.1, 5.0  # Initial and maximum restart backoff.
+_BACKOFF_S = 0.1  # The pause before a restart doubles from this.
+_BACKOFF_S_MAX = 5.0
 _STOP_S = 15.0  # Grace period between SIGTERM and SIGKILL.
 _CALL_TIMEOUT_S = 5.0  # Timeout for calls to other actors.
 _CHECK_S = 1.0  # Interval for polling for the cluster's files.
@@ -189,7 +192,7 @@ def actor_name(cluster_id: str, role: str, number: int) -> str:
 
 def _ask_masters(names: Iterable[str], namespace: str, method: str) -> Iterator[Any]:
     """Call a method of each master actor in turn, and yield the results of those that respond."""
-    ray: Any = importlib.import_module("ray")
+    ray = import_ray()
     for name in names:
         try:
             actor = ray.get_actor(name, namespace=namespace)
@@ -221,14 +224,15 @@ class DaemonActor:
     """The actor class instantiated by placement.py. All methods are idempotent."""
 
     def __init__(self, spec: bytes) -> None:
-        ray: Any = importlib.import_module("ray")
+        ray = import_ray()
         self._spec = msgspec.msgpack.decode(spec, type=DaemonSpec)
         self._node = ray.get_runtime_context().get_node_id()
         self._host = ray.util.get_node_ip_address()
         self._home = home_of(self._spec.root, self._node, self._spec.cluster_id)
-        # Ray has changed to the runtime environment's working directory, where tasks expect its files.
-        is_task_directory = self._spec.role == "worker" and "working_dir" in ray.get_runtime_context().runtime_env
-        self._working_directory = Path.cwd() if is_task_directory else self._home
+        self._working_directory = self._home
+        if self._spec.role == "worker" and "working_dir" in ray.get_runtime_context().runtime_env:
+            # Ray has changed to the runtime environment's working directory, where tasks expect its files.
+            self._working_directory = Path.cwd()
         self._process: subprocess.Popen[bytes] | None = None
         self._finder: threading.Thread | None = None
         self._starts = 0
@@ -277,17 +281,18 @@ class DaemonActor:
         pid = 0
         if process is not None and process.poll() is None:
             pid = process.pid
-        entry = self._entry()
-        return DaemonStatus(
+        status = DaemonStatus(
             node=self._node,
             host=self._host,
             actor_pid=os.getpid(),
             pid=pid,
             starts=self._starts,
             status=self._status,
-            member=entry.member if entry else "",
-            address=entry.address if entry else "",
         )
+        entry = self._entry()
+        if entry is None:
+            return status
+        return msgspec.structs.replace(status, member=entry.member, address=entry.address)
 
     def stop(self) -> None:
         """Stop the daemon with SIGTERM, then SIGKILL after a grace period, and do not restart it."""
@@ -314,6 +319,10 @@ class DaemonActor:
     def _own(self) -> Path:
         return self._home / f"{self._spec.role}-{self._spec.number}"
 
+    @property
+    def _label(self) -> str:
+        return f"{self._spec.role} {self._spec.number}"
+
     def _has_directory(self) -> bool:
         return bool(self.files()) and (self._spec.role == "worker" or (self._own / MEMBER_FILE).exists())
 
@@ -323,7 +332,10 @@ class DaemonActor:
             if self._spec.role != "master" or not (self._own / MEMBER_FILE).exists():
                 return False
             entry = next(one for one in cluster_file(files).masters if one.id == self._spec.number)
-            if not entry.founded or json.loads((self._own / MEMBER_FILE).read_bytes())["member"] != entry.member:
+            if not entry.founded:
+                return False
+            identity = json.loads((self._own / MEMBER_FILE).read_bytes())
+            if identity["member"] != entry.member:
                 return False
             write_files(self._home, files)
             return True
@@ -359,8 +371,7 @@ class DaemonActor:
             if was_deleted or (self._status == CorruptData.exit_status and self._replace_damaged()):
                 continue
             if self._status in FINAL_STATUSES:
-                logger.critical("%s %d exited with status %d: see %s", self._spec.role, self._spec.number, self._status,
-                                self._log_path())  # fmt: skip
+                logger.critical("%s exited with status %d: see %s", self._label, self._status, self._log_path())
                 return
             if time.monotonic() - began > _BACKOFF_S_MAX:
                 pause_s = _BACKOFF_S
@@ -393,9 +404,11 @@ class DaemonActor:
                 set_aside(self._own)  # A directory may remain from a member that never ran.
                 with locked(self._home, wait_s=LOCK_S):
                     cluster = ClusterDir.read(self._home)
-                    host = cluster.master(self._spec.number).bound[0]
-                    host = host if is_loopback(host) else self._host
-                    daemon = new_member(cluster, self._spec.number, join_address(host, free_ports(host, 1)[0]))
+                    host, _ = cluster.master(self._spec.number).bound
+                    if not is_loopback(host):
+                        host = self._host
+                    (port,) = free_ports(host, 1)
+                    daemon = new_member(cluster, self._spec.number, join_address(host, port))
                 logger.warning("the directory of master %d is lost: it joins as member %s", daemon.id, daemon.member)
 
     def _recover_files(self) -> bool:
@@ -406,12 +419,12 @@ class DaemonActor:
         files = files_of_others(self._spec)
         if not files:
             logger.critical(
-                "%s %d is not running: %s was deleted while it was in use, and no other node has the cluster's files",
-                self._spec.role, self._spec.number, self._home,
-            )  # fmt: skip
+                "%s is not running: %s was deleted while it was in use, and no other node has the cluster's files",
+                self._label,
+                self._home,
+            )
             return False
-        logger.warning("%s was deleted while it was in use: %s %d starts with an empty directory", self._home,
-                       self._spec.role, self._spec.number)  # fmt: skip
+        logger.warning("%s was deleted while it was in use: %s starts with an empty directory", self._home, self._label)
         self._start_new(files)
         if self._spec.role == "master":
             self._replace_lost_master()
@@ -462,7 +475,7 @@ class DaemonActor:
                 cluster = msgspec.structs.replace(cluster, seeds=tuple(record_masters(self._spec, self._home)))
 
     def _was_restarted(self) -> bool:
-        ray: Any = importlib.import_module("ray")
+        ray = import_ray()
         with warnings.catch_warnings(action="ignore"):  # Ray uses its own deprecated API, and tells the driver.
             return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
@@ -473,8 +486,10 @@ class DaemonActor:
         file = cluster_file(read_files(self._home))
         argv = daemon_argv(self._spec.role, self._home, self._spec.number)
         if self._spec.role == "worker":
-            masters = [daemon.bound[0] for daemon in file.masters]
-            argv += ["--host", "127.0.0.1" if all(map(is_loopback, masters)) else self._host]
+            host = self._host
+            if all(is_loopback(daemon.bound[0]) for daemon in file.masters):
+                host = "127.0.0.1"
+            argv += ["--host", host]
         path = os.pathsep.join(entry for entry in sys.path if entry)  # Includes Ray's runtime environment.
         env = environment_with_hash_seed() | {"PYTHONPATH": path}
         self._log_path().parent.mkdir(mode=0o700, exist_ok=True)

@@ -61,7 +61,7 @@ def connect(address: str, settings: Settings, *, must: bool = True) -> bool:
     return True
 
 
-def _init(address: str, settings: Settings, **more: Any) -> None:
+def _init(address: str, settings: Settings, **more: object) -> None:
     """Call ray.init(), but keep this process's SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
     # Ray puts the working directory on the module search path of every actor.
@@ -121,9 +121,9 @@ def is_connected_elsewhere(address: str) -> bool:
         return False
     if ray.util.client.ray.is_connected():
         return True
-    (host, _, port), (own_host, _, own_port) = (
-        one.rpartition(":") for one in (address, ray.get_runtime_context().gcs_address)
-    )
+    host, _, port = address.rpartition(":")
+    own_address: str = ray.get_runtime_context().gcs_address
+    own_host, _, own_port = own_address.rpartition(":")
     try:
         hosts = {socket.gethostbyname(one) for one in (host, own_host)}
     except (OSError, UnicodeError):
@@ -147,14 +147,19 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     _create_token()
     port = free_ports("127.0.0.1", 1)[0]
     log = directory / "ray.log"
-    argv = [sys.executable, "-P", "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
-            f"--num-cpus={cpus}", "--include-dashboard=false",
-            "--disable-usage-stats", "--node-ip-address=127.0.0.1"]  # fmt: skip
+    argv = [sys.executable, "-P", "-m", "ray.scripts.scripts", "start", "--head", "--block"]
+    argv += [f"--port={port}", f"--num-cpus={cpus}"]
+    argv += ["--include-dashboard=false", "--disable-usage-stats", "--node-ip-address=127.0.0.1"]
     with log.open("ab") as out:
         process = subprocess.Popen(
-            argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True, cwd=directory,
+            argv,
+            stdin=subprocess.DEVNULL,
+            stdout=out,
+            stderr=out,
+            start_new_session=True,
+            cwd=directory,
             env={**os.environ, "RAY_gcs_rpc_server_reconnect_timeout_s": str(settings.ray.reconnect_timeout_s)},
-        )  # fmt: skip
+        )
     address = f"127.0.0.1:{port}"
     timeout_s = max(_HEAD_S_MIN, settings.cluster.start_timeout_ms / 1000)
     deadline = time.monotonic() + timeout_s
@@ -171,8 +176,12 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
 def _last_error(log: Path) -> str:
     """Return the last line of Ray's output that names an error, or else its last line."""
     lines = log.read_text(errors="replace").strip().splitlines()
-    errors = [line for line in lines if "Error" in line]
-    return (errors or lines or ["no output"])[-1].strip()
+    if not lines:
+        return "no output"
+    for line in reversed(lines):
+        if "Error" in line:
+            return line.strip()
+    return lines[-1].strip()
 
 
 def is_reachable(address: str, settings: Settings) -> bool:
@@ -180,8 +189,9 @@ def is_reachable(address: str, settings: Settings) -> bool:
 
     Ray's client would block indefinitely on a hung GCS or an unrelated server.
     """
-    host, _, port = address.removeprefix("ray://").rpartition(":")
-    if not host or not port.isdecimal() or not 0 < int(port) < 65_536 or address.startswith("ray://"):
+    host, _, port = address.rpartition(":")
+    is_port = port.isdecimal() and 0 < int(port) < 65_536
+    if not host or not is_port or address.startswith("ray://"):
         raise SpecError(f"--ray: found {address!r}, allowed: the host:port of a running Ray's GCS")
     try:
         with socket.create_connection((host, int(port)), settings.probe_timeout_s) as connection:
@@ -241,7 +251,7 @@ def _address_here() -> str:
 
 def free_cpus() -> list[float]:
     """Return the unreserved CPUs of each node that accepts new actors."""
-    state: Any = importlib.import_module("ray._private.state")
+    state = importlib.import_module("ray._private.state")
     ray = import_ray()
     if ray.available_resources().get("CPU") != ray.cluster_resources().get("CPU"):
         time.sleep(_REPORT_S)  # The previous job may have just released them.
@@ -254,10 +264,13 @@ def draining_nodes() -> dict[str, float]:
 
     Nodes are drained by preemption, Ray's autoscaler or `ray drain-node`.
     """
-    state: Any = importlib.import_module("ray._private.state").state
-    if hasattr(state, "get_draining_nodes"):
-        deadlines = state.get_draining_nodes()
-    else:
-        deadlines = {}
+    state = importlib.import_module("ray._private.state").state
+    if not hasattr(state, "get_draining_nodes"):
+        return {}
+    deadlines = state.get_draining_nodes()
     now_ms = time.time() * 1000
-    return {node: (at_ms - now_ms) / 1000 if at_ms else math.inf for node, at_ms in deadlines.items()}
+    seconds = dict.fromkeys(deadlines, math.inf)
+    for node, deadline_ms in deadlines.items():
+        if deadline_ms:
+            seconds[node] = (deadline_ms - now_ms) / 1000
+    return seconds

@@ -37,9 +37,14 @@ def janitor_for(directory: Path) -> Iterator[Callable[[], None]]:
         try:
             subprocess.run(
                 ["/bin/sh", "-c", _WAIT, "janitor", sys.executable, "-P", "-m", _MODULE, str(directory)],
-                stdin=reader, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/",
-                env=python_environment(), start_new_session=True, check=True,
-            )  # fmt: skip
+                stdin=reader,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                env=python_environment(),
+                start_new_session=True,
+                check=True,
+            )
         finally:
             os.close(reader)
 
@@ -69,7 +74,8 @@ def clean_up(directory: Path) -> None:
         command = [sys.executable, "-P", "-m", _MODULE, str(directory), "nodes"]
         with contextlib.suppress(subprocess.TimeoutExpired):
             subprocess.run(command, timeout=_CONNECTED_S, check=False)
-        for home in glob(str(home_of(cluster.settings().ray.directory, "*", cluster.cluster_id))):
+        pattern = home_of(cluster.settings().ray.directory, "*", cluster.cluster_id)
+        for home in glob(str(pattern)):
             shutil.rmtree(home, ignore_errors=True)
     os.close(held)
     delete_killed_run(directory, keep_record=True)
@@ -87,13 +93,12 @@ def _clean_up_nodes(cluster: ClusterDir) -> None:
     while actors_of(cluster) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     remove = ray.remote(num_cpus=0)(lambda path: shutil.rmtree(path, ignore_errors=True))  # Needs no jobrunner.
-    calls = [
-        remove.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)).remote(
-            str(home_of(settings.ray.directory, node["NodeID"], cluster.cluster_id))
-        )
-        for node in ray.nodes()
-        if node["Alive"]
-    ]
+    calls = []
+    for node in ray.nodes():
+        if node["Alive"]:
+            on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+            home = home_of(settings.ray.directory, node["NodeID"], cluster.cluster_id)
+            calls.append(remove.options(scheduling_strategy=on_node).remote(str(home)))
     ray.wait(calls, num_returns=len(calls), timeout=_REMOVE_S)
 
 

@@ -72,10 +72,10 @@ def start_job_cluster(request: RayRequest) -> RayJobCluster:
     check_new_group(request.settings.cluster, request.settings.cluster.masters)
     with contextlib.ExitStack() as resources:
         if is_connected_elsewhere(request.address):
-            start = _start_in_child
+            cluster = _start_in_child(request, resources)
         else:
-            start = _start_here
-        return RayJobCluster(start(request, resources), resources.pop_all())
+            cluster = _start_here(request, resources)
+        return RayJobCluster(cluster, resources.pop_all())
 
 
 def _start_here(request: RayRequest, resources: contextlib.ExitStack) -> ClusterDir:
@@ -90,7 +90,8 @@ def _start_here(request: RayRequest, resources: contextlib.ExitStack) -> Cluster
     held = hold(directory)
     resources.callback(os.close, held)
     mark_temporary(directory)
-    resources.callback(_stop, directory, resources.enter_context(janitor_for(directory)))
+    dismiss_janitor = resources.enter_context(janitor_for(directory))
+    resources.callback(_stop, directory, dismiss_janitor)
     ref = RayClusterRef(address, settings.ray.namespace, worker_milli_cpus=size.milli_cpus, is_detached=False)
     cluster = new_cluster(directory, ref, msgspec.structs.replace(settings, cluster=section), size.slots)
     try:
@@ -129,21 +130,24 @@ class _Started(msgspec.Struct, frozen=True):
 def _start_in_child(request: RayRequest, resources: contextlib.ExitStack) -> ClusterDir:
     child = resources.enter_context(
         subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            [sys.executable, "-P", "-m", __name__],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
             env=python_environment(),
             start_new_session=True,  # Ctrl-C must leave the masters running until the job has been killed.
         )
-    )  # fmt: skip
+    )
     assert child.stdin is not None and child.stdout is not None
     os.write(child.stdin.fileno(), msgspec.json.encode(request) + b"\n")
     resources.callback(_ask_to_stop, child.stdin.fileno())
     line = child.stdout.readline()
-    if line:
-        started = msgspec.json.decode(line, type=_Started)
-    else:
-        started = _Started(error="the driver for Ray has exited")
+    if not line:
+        raise Unavailable("the driver for Ray has exited")
+    started = msgspec.json.decode(line, type=_Started)
+    if started.is_invalid:
+        raise SpecError(started.error)
     if started.error:
-        raise (SpecError if started.is_invalid else Unavailable)(started.error)
+        raise Unavailable(started.error)
     return ClusterDir.read(Path(started.directory))
 
 
@@ -159,7 +163,8 @@ def _serve_as_driver() -> None:
     try:
         cluster = start_job_cluster(request)
     except JobrunnerError as error:
-        os.write(response, msgspec.json.encode(_Started("", str(error), isinstance(error, SpecError))) + b"\n")
+        failure = _Started(error=str(error), is_invalid=isinstance(error, SpecError))
+        os.write(response, msgspec.json.encode(failure) + b"\n")
         return
     os.write(response, msgspec.json.encode(_Started(str(cluster.directory))) + b"\n")
     if not sys.stdin.buffer.readline():

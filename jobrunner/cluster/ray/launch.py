@@ -11,7 +11,7 @@ import shutil
 import sys
 import uuid
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -29,7 +29,7 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.local import wait_accepting
 from jobrunner.cluster.ray.autoscaler import AUTOSCALER, autoscaler_actor
-from jobrunner.cluster.ray.daemon import DaemonStatus, files_to_send, with_certificates_in
+from jobrunner.cluster.ray.daemon import DaemonStatus, actor_name, files_to_send, with_certificates_in
 from jobrunner.cluster.ray.head import (
     client_of_ray,
     connect,
@@ -44,7 +44,9 @@ from jobrunner.cluster.ray.placement import (
     alive_nodes,
     check_section,
     daemon_actor,
+    finished_calls,
     group_name,
+    is_founded,
     masters_group,
     ray_ref,
     release_actors,
@@ -58,6 +60,9 @@ from jobrunner.rpc.tls import certificates_of
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.portable import process_started
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
 
 _STOP_S = 20.0
 TLS_DIRECTORY = "tls"
@@ -77,10 +82,8 @@ class RayStatus(msgspec.Struct, frozen=True):
     namespace: str
     reachable: bool
     quorum_survives_node_loss: bool | None = None  # Any single node. None if some masters are not placed.
-    actors: list[Actor] = msgspec.field(default_factory=list)
-    draining: dict[str, float] = msgspec.field(
-        default_factory=dict
-    )  # Seconds until each draining node is removed, or inf.
+    actors: list[Actor] = []
+    draining: dict[str, float] = {}  # Seconds until each draining node is removed, or inf.
 
 
 def ray_up(
@@ -103,7 +106,8 @@ def ray_up(
             check_new_group(settings.cluster, settings.cluster.masters)
             head_cpus = cpus_needed(settings, workers=max(workers, settings.ray.workers_max), slots=slots)
             address, head_pid = find_or_start(directory, address, settings, head_cpus)
-            ref = RayClusterRef(address, settings.ray.namespace, head_pid, process_started(head_pid) if head_pid else 0)
+            ref = RayClusterRef(address, settings.ray.namespace)
+            _record_head(ref, address, head_pid)
             ref.worker_milli_cpus = size_for(settings, workers=max(1, workers), slots=slots).milli_cpus
             cluster = new_cluster(directory, ref, settings, slots)
         return cluster, start_daemons(cluster, workers, is_own_ray=bool(ray_ref(cluster).head_pid))
@@ -117,7 +121,9 @@ def start_daemons(cluster: ClusterDir, workers: int, *, is_own_ray: bool, needs_
     with contextlib.redirect_stdout(sys.stderr):
         warnings = _place_masters(cluster)
         section = cluster.settings().ray
-        wanted = max(min(workers, section.workers_max) if section.workers_max else workers, section.workers_min)
+        if section.workers_max:
+            workers = min(workers, section.workers_max)
+        wanted = max(workers, section.workers_min)
         placed = _place_workers(cluster, wanted, needed=wanted if needs_all else 1)
         if placed < wanted:
             warnings.append(f"{wanted - placed} of {wanted} workers will join when Ray has capacity for them")
@@ -134,7 +140,8 @@ def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> S
     if section.worker_labels or section.worker_resources or section.worker_memory_bytes:  # Not every node qualifies.
         workers = workers or 1
         slots = slots or 1
-    return fit_workers(free_cpus(), settings.cluster.masters * section.master_milli_cpus, workers=workers, slots=slots)
+    masters_milli_cpus = settings.cluster.masters * section.master_milli_cpus
+    return fit_workers(free_cpus(), masters_milli_cpus, workers=workers, slots=slots)
 
 
 def ray_down(directory: Path, *, remove: bool = False) -> list[str]:
@@ -194,19 +201,24 @@ def _reconnect(cluster: ClusterDir, address: str) -> None:
     ref = ray_ref(cluster)
     settings = cluster.settings()
     if address and address != ref.address:
-        ref.address, ref.head_pid, ref.head_started = address, 0, 0  # The same nodes have a new head.
+        _record_head(ref, address, pid=0)  # The same nodes have a new head.
     if ref.head_pid and not connect(ref.address, settings, must=False):
-        cpus = cpus_needed(
-            settings, workers=max(settings.cluster.workers, settings.ray.workers_max), slots=cluster.file.slots
-        )
-        ref.address, ref.head_pid = find_or_start(cluster.path, "", settings, cpus)
-        if ref.head_pid:
-            ref.head_started = process_started(ref.head_pid)
-        else:
-            ref.head_started = 0
+        workers = max(settings.cluster.workers, settings.ray.workers_max)
+        cpus = cpus_needed(settings, workers=workers, slots=cluster.file.slots)
+        address, head_pid = find_or_start(cluster.path, "", settings, cpus)
+        _record_head(ref, address, head_pid)
     else:
         connect(ref.address, settings)
     cluster.write()
+
+
+def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
+    """Point `ref` at a Ray head. `pid` is 0 unless the head was started for this cluster."""
+    ref.address = address
+    ref.head_pid = pid
+    ref.head_started = 0
+    if pid:
+        ref.head_started = process_started(pid)
 
 
 def cpus_needed(settings: Settings, *, workers: int, slots: int) -> int:
@@ -231,12 +243,12 @@ def new_cluster(directory: Path, ref: RayClusterRef, settings: Settings, slots: 
 
 def host_of(settings: Settings) -> str:
     """Return the host that daemons bind: 127.0.0.1, or "" for their node's address in Ray."""
-    if settings.ray.bind != "auto":
-        if settings.ray.bind == "loopback":
-            return "127.0.0.1"
-        return ""
-    if len({node["NodeManagerAddress"] for node in alive_nodes()}) == 1:
+    if settings.ray.bind == "loopback":
         return "127.0.0.1"
+    if settings.ray.bind == "auto":
+        machines = {node["NodeManagerAddress"] for node in alive_nodes()}
+        if len(machines) == 1:
+            return "127.0.0.1"
     return ""
 
 
@@ -253,16 +265,15 @@ def _place_masters(cluster: ClusterDir) -> list[str]:
         daemon_actor(cluster, "master", n, scheduling_strategy=PlacementGroupSchedulingStrategy(group, bundle))
         for n, bundle in enumerate(bundles)
     ]
-    if not all(daemon.founded for daemon in cluster.file.masters) or not cluster.file.masters:
+    if not is_founded(cluster):
         _make_first_masters(cluster, actors)
     files = files_to_send(cluster)
     waiting = _not_started([actor.start.remote(files) for actor in actors], cluster)
     if len(actors) - len(waiting) < cluster.file.quorums(len(actors)).election:
         raise Unavailable(f"{len(waiting)} of {len(actors)} masters have no node: restore the nodes and retry")
-    return [
-        *warnings,
-        *(f"master {number} has no node yet: Ray will place it when one is available" for number in waiting),
-    ]
+    for number in waiting:
+        warnings.append(f"master {number} has no node yet: Ray will place it when one is available")
+    return warnings
 
 
 def _make_first_masters(cluster: ClusterDir, actors: list[Any]) -> None:
@@ -297,16 +308,12 @@ def _place_workers(cluster: ClusterDir, workers: int, *, needed: int) -> int:
     return workers - len(waiting)
 
 
-def _not_started(calls: list[Any], cluster: ClusterDir) -> list[int]:
+def _not_started(calls: list["ObjectRef[Any]"], cluster: ClusterDir) -> list[int]:
     """Return the numbers of the actors still not placed after `cluster.start_timeout_ms`.
 
     Raises Unavailable if an actor fails.
     """
-    ray = import_ray()
-    if calls:
-        ready = ray.wait(calls, num_returns=len(calls), timeout=_start_s(cluster))[0]
-    else:
-        ready = []
+    ready = finished_calls(calls, timeout_s=_start_s(cluster))
     results_of(ready)
     return [number for number, call in enumerate(calls) if call not in ready]
 
@@ -320,9 +327,7 @@ def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
     ray = import_ray()
     actors = {name: actor for name, actor in actors_of(cluster).items() if not name.endswith(AUTOSCALER)}
     calls = {name: actor.status.remote() for name, actor in actors.items()}
-    if calls:
-        timeout_s = cluster.settings().limits.call_timeout_ms / 1000
-        ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s)
+    finished_calls(list(calls.values()), timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
     statuses: dict[str, DaemonStatus | None] = {}
     for name, call in calls.items():
         statuses[name] = None
@@ -335,12 +340,13 @@ def _update_masters(cluster: ClusterDir, statuses: dict[str, DaemonStatus | None
     """Record the UUIDs and addresses of replaced masters in cluster.json."""
     changed = False
     for daemon in cluster.file.masters:
-        own = [s for name, s in statuses.items() if s is not None and name.endswith(f"-master-{daemon.id}")]
-        for status in own:
-            if status.member and (daemon.member, daemon.address) != (status.member, status.address):
-                daemon.member = status.member
-                daemon.address = status.address
-                changed = True
+        status = statuses.get(actor_name(cluster.cluster_id, "master", daemon.id))
+        if status is None or not status.member:
+            continue
+        if (daemon.member, daemon.address) != (status.member, status.address):
+            daemon.member = status.member
+            daemon.address = status.address
+            changed = True
     if changed:
         cluster.write()
 
@@ -352,18 +358,13 @@ def _stop_actors(cluster: ClusterDir, *, remove: bool) -> list[str]:
 
     actors = actors_of(cluster)
     for kind in (AUTOSCALER, "-worker-", "-master-"):
-        _wait([actor.stop.remote() for name, actor in actors.items() if kind in name])
+        calls = [actor.stop.remote() for name, actor in actors.items() if kind in name]
+        finished_calls(calls, timeout_s=_STOP_S)
     if remove:
-        _wait([actor.remove.remote() for actor in actors.values()])
+        finished_calls([actor.remove.remote() for actor in actors.values()], timeout_s=_STOP_S)
     for actor in actors.values():
         ray.kill(actor, no_restart=True)
     release_actors(cluster)
     with contextlib.suppress(ValueError):
         remove_placement_group(get_placement_group(group_name(cluster)))
     return [f"{name} stopped" for name in actors]
-
-
-def _wait(calls: list[Any]) -> None:
-    """Wait for actor calls to finish, up to a timeout. The caller kills the actors afterwards."""
-    if calls:
-        import_ray().wait(calls, num_returns=len(calls), timeout=_STOP_S)

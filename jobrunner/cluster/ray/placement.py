@@ -1,11 +1,13 @@
-"""Placement of daemons on Ray nodes: actor creation and the masters' placement group."""
+"""Placement of daemons on Ray nodes: actor creation and the masters' placement group.
+
+Actor handles have the type Any, because Ray creates their methods at run time.
+"""
 
 import contextlib
-import importlib
 import json
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -16,6 +18,10 @@ from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
 from jobrunner.spec.settings import RaySection
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.util.placement_group import PlacementGroup
 
 _CALL_TIMEOUT_S = 60.0  # Timeout for calls to a placed actor.
 _CHECK_S = 1.0  # Interval for checking for lost nodes while a placement group is pending.
@@ -88,7 +94,10 @@ def master_names(cluster: ClusterDir) -> list[str]:
 
 
 def _worker_cpus(cluster: ClusterDir) -> float:
-    return ray_ref(cluster).worker_milli_cpus / 1000 or cluster.file.slots
+    milli_cpus = ray_ref(cluster).worker_milli_cpus
+    if milli_cpus:
+        return milli_cpus / 1000
+    return cluster.file.slots
 
 
 def _lifetime(cluster: ClusterDir) -> str | None:
@@ -148,7 +157,7 @@ def _options(cluster: ClusterDir, role: str) -> dict[str, Any]:
     return options
 
 
-def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: Any) -> Any:
+def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: object) -> Any:
     """Return a daemon's actor, creating it if necessary. Raises SpecError if Ray rejects the options."""
     ray = import_ray()
     names = master_names(cluster)
@@ -173,11 +182,9 @@ def actors_of(cluster: ClusterDir) -> dict[str, Any]:
     ray = import_ray()
     prefix = actor_name(cluster.cluster_id, "", 0).removesuffix("-0")
     namespace = ray_ref(cluster).namespace
-    names = sorted(
-        (one["name"] for one in ray.util.list_named_actors(all_namespaces=True)
-         if one["namespace"] == namespace and one["name"].startswith(prefix)),
-        key=lambda name: ("-master-" in name, "-worker-" in name, name),
-    )  # fmt: skip
+    listed = ray.util.list_named_actors(all_namespaces=True)
+    names = [one["name"] for one in listed if one["namespace"] == namespace and one["name"].startswith(prefix)]
+    names.sort(key=lambda name: ("-master-" in name, "-worker-" in name, name))
     actors = {}
     for name in names:
         with contextlib.suppress(ValueError):  # The actor has exited in the meantime.
@@ -185,13 +192,22 @@ def actors_of(cluster: ClusterDir) -> dict[str, Any]:
     return actors
 
 
-def results_of(calls: list[Any]) -> list[Any]:
+def finished_calls(calls: list["ObjectRef[Any]"], *, timeout_s: float) -> list["ObjectRef[Any]"]:
+    """Wait for all actor calls, and return those that finish in time."""
+    if not calls:
+        return []
+    ready, _ = import_ray().wait(calls, num_returns=len(calls), timeout=timeout_s)
+    return list(ready)
+
+
+def results_of(calls: list["ObjectRef[Any]"]) -> list[Any]:
     """Return the results of actor calls. Raises Unavailable if an actor is not placed or does not respond."""
     ray = import_ray()
     try:
         results: list[Any] = ray.get(calls, timeout=_CALL_TIMEOUT_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
-        if isinstance(cause := getattr(error, "cause", None), SpecError):
+        cause = getattr(error, "cause", None)
+        if isinstance(cause, SpecError):
             raise SpecError(str(cause)) from None
         raise Unavailable(f"a daemon's actor is not responding: {first_line(error)}") from None
     return results
@@ -204,30 +220,27 @@ def group_name(cluster: ClusterDir) -> str:
     return f"jobrunner-{cluster.cluster_id[:12]}-masters"
 
 
-def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
+def masters_group(cluster: ClusterDir) -> tuple["PlacementGroup", list[str]]:
     """Return the masters' placement group, creating it if necessary, and any warnings.
 
     Each master is assigned a bundle on the node that stores its directory, and the assignment is recorded in
     `RayClusterRef.bundles`. Raises Unavailable.
     """
-    from ray.util import get_placement_group
-
     ref = ray_ref(cluster)
     count = cluster.settings().cluster.masters
     warnings = []
-    founded = all(daemon.founded for daemon in cluster.file.masters) and bool(cluster.file.masters)
-    try:
-        group = get_placement_group(group_name(cluster))
-        if not founded and "" in _nodes_of(group, count):  # A node was lost during the first start.
-            _drop_group(cluster, group)
-            raise ValueError(group_name(cluster))
-    except ValueError:
-        group, homes = _new_group(cluster, count, []), directories(cluster)
+    group = _usable_group(cluster, count)
+    if group is None:
+        group = _new_group(cluster, count, selectors=[])
+        homes = directories(cluster)
         ref.bundles = assign_bundles(_nodes_of(group, count), homes, count)
-        if homes and _on_own_nodes(_nodes_of(group, count), homes, ref.bundles) < cluster.file.quorums(count).election:
+        quorum = cluster.file.quorums(count).election
+        if homes and _on_own_nodes(_nodes_of(group, count), homes, ref.bundles) < quorum:
             group = _bound_group(cluster, group, homes, count)
-            warnings = ["masters are bound to the nodes that have their directories: if one is permanently lost, "
-                        "`cluster down` and `cluster up --ray` place a new master elsewhere"]  # fmt: skip
+            warnings.append(
+                "masters are bound to the nodes that have their directories: if one is permanently lost, "
+                "`cluster down` and `cluster up --ray` place a new master elsewhere"
+            )
         cluster.write()
     nodes = _nodes_for_masters(cluster)
     if nodes < count:
@@ -235,9 +248,31 @@ def masters_group(cluster: ClusterDir) -> tuple[Any, list[str]]:
             f"{nodes} nodes for {count} masters: the loss of one node may stop the cluster until it is back"
         )
     elif len(set(_nodes_of(group, count))) < count:
-        warnings.append("some masters share a node since there were too few nodes when they were placed: "
-                        "`cluster down` and `cluster up --ray` spread them")  # fmt: skip
+        warnings.append(
+            "some masters share a node since there were too few nodes when they were placed: "
+            "`cluster down` and `cluster up --ray` spread them"
+        )
     return group, warnings
+
+
+def is_founded(cluster: ClusterDir) -> bool:
+    """Return True if the first `cluster up` has created every master's directory."""
+    masters = cluster.file.masters
+    return bool(masters) and all(daemon.founded for daemon in masters)
+
+
+def _usable_group(cluster: ClusterDir, count: int) -> "PlacementGroup | None":
+    """Return the masters' existing placement group, if there is one in which they can start."""
+    from ray.util import get_placement_group
+
+    try:
+        group: PlacementGroup = get_placement_group(group_name(cluster))
+    except ValueError:
+        return None
+    if not is_founded(cluster) and "" in _nodes_of(group, count):  # A node was lost during the first start.
+        _drop_group(cluster, group)
+        return None
+    return group
 
 
 def assign_bundles(nodes: Sequence[str], homes: Mapping[str, set[int]], count: int) -> list[int]:
@@ -253,7 +288,10 @@ def assign_bundles(nodes: Sequence[str], homes: Mapping[str, set[int]], count: i
                 chosen[number] = bundle
                 free.remove(bundle)
                 break
-    return [chosen[number] if number in chosen else free.pop(0) for number in range(count)]
+    for number in range(count):
+        if number not in chosen:
+            chosen[number] = free.pop(0)
+    return [chosen[number] for number in range(count)]
 
 
 def _on_own_nodes(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: Sequence[int]) -> int:
@@ -261,23 +299,31 @@ def _on_own_nodes(nodes: Sequence[str], homes: Mapping[str, set[int]], bundles: 
     return sum(number in homes.get(nodes[bundle], set()) for number, bundle in enumerate(bundles))
 
 
-def _bound_group(cluster: ClusterDir, group: Any, homes: Mapping[str, set[int]], count: int) -> Any:
+def _bound_group(
+    cluster: ClusterDir, group: "PlacementGroup", homes: Mapping[str, set[int]], count: int
+) -> "PlacementGroup":
     """Replace the group with one pinned to the nodes that store the masters' directories."""
     _drop_group(cluster, group)
     at: dict[int, str] = {}
     for number in range(count):
         having = [node for node, numbers in homes.items() if number in numbers]
         unused = [node for node in having if node not in at.values()]
-        if having:
-            at[number] = (unused or having)[0]
-    if len(at) < (quorum := cluster.file.quorums(count).election):
+        if unused:
+            at[number] = unused[0]
+        elif having:
+            at[number] = having[0]
+    quorum = cluster.file.quorums(count).election
+    if len(at) < quorum:
         lost = ", ".join(str(number) for number in range(count) if number not in at)
         raise Unavailable(
             f"no node of this Ray has the directory of master {lost} in {cluster.settings().ray.directory}: bring the "
             f"nodes back that had them; the cluster cannot continue without {quorum} of its {count} masters"
         )
     ray_ref(cluster).bundles = list(range(count))
-    return _new_group(cluster, count, [{NODE_LABEL: at[number]} if number in at else {} for number in range(count)])
+    selectors: list[dict[str, str]] = [{} for _ in range(count)]
+    for number, node in at.items():
+        selectors[number][NODE_LABEL] = node
+    return _new_group(cluster, count, selectors)
 
 
 def _master_bundle(cluster: ClusterDir) -> dict[str, float]:
@@ -291,22 +337,30 @@ def _master_bundle(cluster: ClusterDir) -> dict[str, float]:
 def _nodes_for_masters(cluster: ClusterDir) -> int:
     """Count the nodes that are large enough for a master, which excludes a head without CPUs."""
     needs = _master_bundle(cluster).items()
-    return sum(all(node["Resources"].get(name, 0) >= amount for name, amount in needs) for node in alive_nodes())
+    count = 0
+    for node in alive_nodes():
+        if all(node["Resources"].get(name, 0) >= amount for name, amount in needs):
+            count += 1
+    return count
 
 
-def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]]) -> Any:
+def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]]) -> "PlacementGroup":
     from ray.util import placement_group
 
     section = cluster.settings().ray
     bundle = _master_bundle(cluster)
-    more = {"lifetime": _lifetime(cluster), **({"bundle_label_selector": selectors} if selectors else {})}
+    more: dict[str, Any] = {"lifetime": _lifetime(cluster)}
+    if selectors:
+        more["bundle_label_selector"] = selectors
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
     deadline = time.monotonic() + timeout_s
-    while (left_s := deadline - time.monotonic()) > 0:
+    while time.monotonic() < deadline:
         strict = _nodes_for_masters(cluster) >= count and not selectors
         strategy = "STRICT_SPREAD" if strict else "SPREAD"
-        group = placement_group([bundle] * count, strategy, name=group_name(cluster), **more)
-        while (left_s := deadline - time.monotonic()) > 0 and not (strict and _nodes_for_masters(cluster) < count):
+        group: PlacementGroup = placement_group([bundle] * count, strategy, name=group_name(cluster), **more)
+        while (left_s := deadline - time.monotonic()) > 0:
+            if strict and _nodes_for_masters(cluster) < count:
+                break
             if group.wait(min(left_s, _CHECK_S)):
                 return group
         _drop_group(cluster, group)  # Timed out, or too few nodes remain for a strict spread.
@@ -317,7 +371,7 @@ def _new_group(cluster: ClusterDir, count: int, selectors: list[dict[str, str]])
     raise Unavailable(f"Ray has no capacity for {count} masters of {size} after {timeout_s:g} s")
 
 
-def _drop_group(cluster: ClusterDir, group: Any) -> None:
+def _drop_group(cluster: ClusterDir, group: "PlacementGroup") -> None:
     """Remove the group and wait for its actors to exit, because new actors reuse their names."""
     from ray.util import remove_placement_group
 
@@ -327,7 +381,7 @@ def _drop_group(cluster: ClusterDir, group: Any) -> None:
         time.sleep(_POLL_S)
 
 
-def _nodes_of(group: Any, count: int) -> list[str]:
+def _nodes_of(group: "PlacementGroup", count: int) -> list[str]:
     """Return each bundle's node, or "" if it is not placed."""
     from ray.util import placement_group_table
 
@@ -350,22 +404,20 @@ def directories(cluster: ClusterDir) -> dict[str, set[int]]:
     ray = import_ray()
     check = ray.remote(num_cpus=0)(_local_masters)
     root = cluster.settings().ray.directory
-    calls = [
-        check.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)).remote(
-            root, cluster.cluster_id
-        )
-        for node in alive_nodes()
-    ]
+    calls = []
+    for node in alive_nodes():
+        on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+        calls.append(check.options(scheduling_strategy=on_node).remote(root, cluster.cluster_id))
     members = {daemon.id: daemon.member for daemon in cluster.file.masters}
-    return {
-        node: {number for number, member in there if members.get(number) == member} for node, there in results_of(calls)
-    }
+    homes = {}
+    for node_id, stored in results_of(calls):
+        homes[node_id] = {number for number, member in stored if members.get(number) == member}
+    return homes
 
 
 def _local_masters(root: str, cluster_id: str) -> tuple[str, list[tuple[int, str]]]:
     """Return this node's id and the (id, UUID) of each master with a directory here. Runs as a Ray task."""
-    ray: Any = importlib.import_module("ray")
-    node = ray.get_runtime_context().get_node_id()
+    node = import_ray().get_runtime_context().get_node_id()
     masters = []
     for path in home_of(root, node, cluster_id).glob(f"master-*/{MEMBER_FILE}"):
         with contextlib.suppress(OSError, ValueError):

@@ -32,13 +32,22 @@ def fit_workers(free: Sequence[float], masters_milli_cpus: int, *, workers: int 
         """Return how many workers of this size each node holds, besides `reserved` milli-CPUs."""
         return [max(0, round(cpus * 1000) - reserved) // (size * 1000) for cpus in free]
 
+    def used_cpus(size: int) -> int:
+        """Return the CPUs that one worker of this size on each node would use."""
+        nodes = [capacity for capacity in count(size) if capacity]
+        return size * len(nodes)
+
     if slots is None:
-        sizes = range(min(SLOTS_MAX, int(max(free, default=0))), 0, -1)
-        if workers is None:  # The size that uses the most CPUs with one worker on each node.
-            slots = max(sizes, key=lambda size: size * sum(map(bool, count(size))), default=1)
-            slots = slots if any(count(slots)) else 1
+        largest = min(SLOTS_MAX, int(max(free, default=0)))
+        sizes = range(largest, 0, -1)
+        if workers is None:
+            slots = max(filter(used_cpus, sizes), key=used_cpus, default=1)
         else:
             slots = next((size for size in sizes if sum(count(size)) >= workers), 1)
-    workers = workers or max(1, min(WORKERS_MAX, sum(count(slots))))
-    is_tight = sum(count(slots, masters_milli_cpus)) < workers <= sum(count(slots))
-    return Size(workers, slots, slots * 1000 - (shared if is_tight else 0))
+    capacity = sum(count(slots))
+    if not workers:
+        workers = max(1, min(WORKERS_MAX, capacity))
+    milli_cpus = slots * 1000
+    if sum(count(slots, masters_milli_cpus)) < workers <= capacity:  # They fit only if they share with the masters.
+        milli_cpus -= shared
+    return Size(workers, slots, milli_cpus)

@@ -22,7 +22,7 @@ from jobrunner.consensus.storage.store import read_identity
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.rpc.server import bind
-from jobrunner.spec.settings import ClusterSection, RaftSection, Settings
+from jobrunner.spec.settings import ClusterSection, QueueSection, RaftSection, Settings
 from jobrunner.system.portable import process_alive, process_started
 
 
@@ -141,6 +141,11 @@ def test_options_ignored_by_existing_cluster_are_reported(tmp_path: Path) -> Non
     masters, workers, slots, beat = ignored_options(made, asked, workers=1, slots=4)
     assert "stays 3, not 5" in masters and "stays 2, not 1" in workers and "stays 1, not 4" in slots
     assert beat.startswith("raft.heartbeat_ms: stays 50, not 70") and "cluster.toml" in beat
+
+
+def test_request_need_not_name_the_queues_of_an_existing_cluster(tmp_path: Path) -> None:
+    made = create_cluster_dir(tmp_path, Settings(queues={"etl": QueueSection()}), workers=0, slots=1)
+    assert ignored_options(made, Settings(), workers=None, slots=None) == []
 
 
 def test_ports_in_use_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
