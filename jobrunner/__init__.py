@@ -20,7 +20,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from jobrunner.api.job import Job
+    from jobrunner.api.job import Input, Job, Step
     from jobrunner.client.async_client import AsyncClient
     from jobrunner.client.client import Client
     from jobrunner.client.handle import JobHandle, JobResult
@@ -64,7 +64,6 @@ if TYPE_CHECKING:
     from jobrunner.functions.decorators import batch, whole_split
     from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
     from jobrunner.functions.total_order import TotalOrder
-    from jobrunner.graph.definition import Input, Step
     from jobrunner.shuffle.kernels.words import count_words, split_words
 
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
@@ -85,8 +84,7 @@ _HOMES = {
     "jobrunner.client.async_client": ("AsyncClient",),
     "jobrunner.client.client": ("Client",),
     "jobrunner.client.handle": ("JobHandle", "JobResult"),
-    "jobrunner.graph.definition": ("Input", "Step"),
-    "jobrunner.api.job": ("Job",),
+    "jobrunner.api.job": ("Input", "Job", "Step"),
     "jobrunner.client.locks": ("AsyncLock", "Lock"),
     "jobrunner.commit.opening": ("open_output",),
     "jobrunner.commit.reader": ("Output",),

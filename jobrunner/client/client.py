@@ -16,8 +16,9 @@ from jobrunner.client.handle import JobHandle
 from jobrunner.client.kv import Kv
 from jobrunner.client.locks import Lock, OnDoubt, make_lock_handle
 from jobrunner.client.sessions import Sessions
+from jobrunner.client.submit import submit
 from jobrunner.errors import Refused, SpecError, Unavailable, UnknownJob
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import FrontEnd
 from jobrunner.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.protocol.client import (
     ClusterEventLog,
@@ -50,7 +51,7 @@ from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
-from jobrunner.submission.prepare import make_request, submit
+from jobrunner.submission.prepare import make_request
 
 if TYPE_CHECKING:
     from jobrunner.client.doctor import DoctorReport
@@ -146,7 +147,7 @@ class Client:
         self.connection.close()
 
     @takes_options(SubmitOptions)
-    def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
+    def submit(self, job: FrontEnd, **options: Unpack[SubmitOptions]) -> JobHandle:
         """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
 
         Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
@@ -154,7 +155,7 @@ class Client:
         job id.
         """
         check_names(SubmitOptions, options)
-        return submit(self, job, make_request(job, **options))
+        return submit(self, make_request(job, **options))
 
     def job(self, job_id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.

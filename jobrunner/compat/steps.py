@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.graph import GraphBuilder
 from jobrunner.api.job import Job
 from jobrunner.compat.input_formats import SequenceLines, TextLines
 from jobrunner.compat.key_fields import KeyPart, Shuffling, parse_key_parts
@@ -21,10 +20,12 @@ from jobrunner.compat.workspace import Filter, TaskSetup
 from jobrunner.errors import SpecError
 from jobrunner.formats.binary.sequence import CODECS, SequenceFile
 from jobrunner.formats.inputs import FileInputFormat
+from jobrunner.graph.builder import GraphBuilder
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 
 _NEVER_MS = 1 << 40
+_TIMEOUT_MS_MIN = 100
 _HADOOP_CLASS = re.compile(r"(?:org\.apache\.hadoop\.(?:[a-z]+\.)+)?([A-Z][\w$]*)")
 _OUTPUT_CODECS = {name: kind for name, kind in CODECS.items() if name != "Lz4Codec"}  # It can only be read.
 _COMPRESS = "mapreduce.output.fileoutputformat.compress"
@@ -44,11 +45,11 @@ def class_name(name: str) -> str:
 
 def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
     """Return the allowed class that `name` denotes, by default the first. Raises SpecError."""
-    if name and class_name(name) not in allowed:
+    if not name:
+        return allowed[0]
+    if class_name(name) not in allowed:
         raise SpecError(f"{option}: found {name!r}, allowed: {', '.join(allowed)}; jobrunner runs no Java classes")
-    if name:
-        return class_name(name)
-    return allowed[0]
+    return class_name(name)
 
 
 def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
@@ -173,13 +174,17 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         name = "mapreduce.job.output.key.comparator.class"
         compared = tuple[KeyPart, ...]()
         hashed = None
-        if choose_class(name, properties.text(name), ("Text$Comparator", "KeyFieldBasedComparator")).startswith("Key"):
+        comparator = choose_class(name, properties.text(name), ("Text$Comparator", "KeyFieldBasedComparator"))
+        if comparator == "KeyFieldBasedComparator":
             compared = parts("mapreduce.partition.keycomparator.options")
         if self.partitioner == "KeyFieldBasedPartitioner":
-            if (count := properties.integer("num.key.fields.for.partition", -1, least=0)) < 0:
+            count = properties.integer("num.key.fields.for.partition", -1, least=0)
+            if count < 0:
                 hashed = parts("mapreduce.partition.keypartitioner.options")
+            elif count == 0:
+                hashed = ()
             else:
-                hashed = (KeyPart(last_field=count),) if count else ()
+                hashed = (KeyPart(last_field=count),)
         if not (compared or hashed):
             return Shuffling(hashed=hashed)
         return Shuffling(properties.separator("mapreduce.map.output.key.field.separator"), compared, hashed)
@@ -206,7 +211,10 @@ class SideFiles(contextlib.ExitStack):
                 raise SpecError(shown_url(f"{option}: {url} cannot be read: {error}")) from error
         if not os.path.exists(path):
             raise SpecError(f"{option}: found {url!r}, but there is no such file")
-        path, known = os.path.abspath(path), self.archives if is_archive and os.path.isfile(path) else self.files
+        path = os.path.abspath(path)
+        known = self.files
+        if is_archive and os.path.isfile(path):  # A directory ships as it is.
+            known = self.archives
         if not os.path.samefile(known.setdefault(name, path), path):
             raise SpecError(f"{option}: found two files named {name!r}, allowed: one; rename one with PATH#NAME")
 
@@ -226,56 +234,71 @@ def build_job(
     steps: Sequence[HadoopStep], urls: Sequence[str], format: FileInputFormat, files: SideFiles, *, name: str
 ) -> tuple[Job, list[str]]:
     """Return the job that runs the steps in order, and the properties that it ignores. Raises SpecError."""
-    graph = GraphBuilder()
+    builder = GraphBuilder()
     last = ""
-    ignored = list[str]()
     for number, step in enumerate(steps, 1):
         prefix = f"{number}-" if len(steps) > 1 else ""
         reduces = f"{prefix}reduce" if step.reducer else ""
         mapper, reducer = step.pipelines(files.top_names, reduces, is_last=number == len(steps))
+        label = "the mapper and the combiner" if step.combiner else "the mapper"
         if last:
-            last = graph.map(f"{prefix}map", mapper, last)
+            last = builder.map(f"{prefix}map", mapper, last, label=label)
         else:
-            last = graph.read(f"{prefix}map", urls, mapper, format=format)
-        graph.describe(last, "the mapper and the combiner" if step.combiner else "the mapper")
+            last = builder.read(f"{prefix}map", urls, mapper, format=format, label=label)
         if reducer is not None:
-            last = graph.reduce(reduces, reducer, last, tasks=step.reducers, partition=mapper.sink.shuffling)
-            graph.describe(last, "the reducer")
+            partition = mapper.sink.shuffling
+            last = builder.reduce(reduces, reducer, last, tasks=step.reducers, partition=partition, label="the reducer")
     settings = _settings([step.properties for step in steps])
     if steps[-1].output_format == "SequenceFileOutputFormat":  # Readers detect its compression, so any will do.
-        graph.write(last, format=SequenceParts(key_class="Text", value_class="Text"))
+        builder.write(last, format=SequenceParts(key_class="Text", value_class="Text"))
     else:
-        graph.write(last, format="hadoop")
-        if steps[-1].properties.flag(_COMPRESS, False):
-            codec = steps[-1].properties.text(f"{_COMPRESS}.codec", "DefaultCodec")
-            codec = choose_class(f"{_COMPRESS}.codec", codec, tuple(_OUTPUT_CODECS))
-            settings["output.compression"] = _OUTPUT_CODECS[codec]
+        builder.write(last, format="hadoop")
+        settings |= _compression_settings(steps[-1].properties)
+    ignored = list[str]()
     for step in steps:
-        step.properties.require("fs.defaultFS", "file:///", "local")
-        for column in ("map.output.key", "map.output.value", "job.output.key", "job.output.value"):
-            step.properties.require(f"mapreduce.{column}.class", "org.apache.hadoop.io.Text")
-        for side in ("map.input", "map.output", "reduce.input", "reduce.output"):
-            step.properties.require(f"stream.{side}", "text")
+        _require_text(step.properties)
         ignored += step.properties.check_unread()
-    shipped = {
-        key: [f"{path}#{name}" for name, path in paths.items()]
-        for key, paths in (("files", files.files), ("archives", files.archives))
-    }
-    return graph.build(name=name, _module="", _settings=settings, **shipped), ignored
+    job = Job.from_graph(
+        builder.build(settings=settings),
+        name=name,
+        files=[f"{path}#{shown}" for shown, path in files.files.items()],
+        archives=[f"{path}#{shown}" for shown, path in files.archives.items()],
+        _module="",  # No module of the user's has defined this job.
+    )
+    return job, ignored
 
 
-def _settings(steps: Sequence[Properties]) -> dict[str, Any]:
+def _require_text(properties: Properties) -> None:
+    """Raise SpecError if the properties ask for another file system, or for keys and values other than text."""
+    properties.require("fs.defaultFS", "file:///", "local")
+    for column in ("map.output.key", "map.output.value", "job.output.key", "job.output.value"):
+        properties.require(f"mapreduce.{column}.class", "org.apache.hadoop.io.Text")
+    for side in ("map.input", "map.output", "reduce.input", "reduce.output"):
+        properties.require(f"stream.{side}", "text")
+
+
+def _compression_settings(properties: Properties) -> dict[str, object]:
+    if not properties.flag(_COMPRESS, False):
+        return {}
+    given = properties.text(f"{_COMPRESS}.codec", "DefaultCodec")
+    codec = choose_class(f"{_COMPRESS}.codec", given, tuple(_OUTPUT_CODECS))
+    return {"output.compression": _OUTPUT_CODECS[codec]}
+
+
+def _settings(steps: Sequence[Properties]) -> dict[str, object]:
     """Return the jobrunner settings that correspond to properties. Where steps differ, the most lenient value wins."""
-    settings: dict[str, Any] = {}
-    sides = [(step, side) for step in steps for side in ("map", "reduce")]
+    settings: dict[str, object] = {}
     timeouts = [step.integer("mapreduce.task.timeout", -1, least=0) for step in steps]
-    if max(timeouts) >= 0:
-        if 0 in timeouts:
-            settings["attempt.timeout_ms"] = _NEVER_MS
-        else:
-            settings["attempt.timeout_ms"] = min(_NEVER_MS, max(100, *timeouts))
-    if attempts := max(step.integer(f"mapreduce.{side}.maxattempts", 0) for step, side in sides):
+    if 0 in timeouts:  # In Hadoop, this disables the timeout.
+        settings["attempt.timeout_ms"] = _NEVER_MS
+    elif max(timeouts) > 0:
+        settings["attempt.timeout_ms"] = min(_NEVER_MS, max(_TIMEOUT_MS_MIN, *timeouts))
+    sides = [(step, side) for step in steps for side in ("map", "reduce")]
+    attempts = max(step.integer(f"mapreduce.{side}.maxattempts", 0) for step, side in sides)
+    if attempts:
         settings["attempt.failures_max"] = attempts
-    if False in [step.flag(f"mapreduce.{side}.speculative", True) for step, side in sides]:
+    # A list, so that every property is read, and none is reported as ignored.
+    speculates = [step.flag(f"mapreduce.{side}.speculative", True) for step, side in sides]
+    if not all(speculates):
         settings["attempt.speculation_percent"] = 0
     return settings

@@ -14,6 +14,7 @@ import msgspec
 from jobrunner.compat.properties import environment_of
 from jobrunner.errors import Fatal
 from jobrunner.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
+from jobrunner.protocol.values import TaskKind
 from jobrunner.storage.urls import is_local, local_path, shown_url
 
 _TAIL_CHARS = 1_500  # Fits in a failure message.
@@ -95,14 +96,17 @@ class Workspace(contextlib.ExitStack):
         plan = self.task.plan
         reduces = self._setup.reduces
         is_map = task.stage != reduces
-        step = plan.stage(task.stage).step
+        # Each Hadoop job has one map stage.
+        map_stages = [stage for stage in plan.stages if stage.kind is TaskKind.MAP]
+        own = plan.stage(task.stage)
+        maps = own if is_map else plan.stage(own.edges[0].source)
         # Programs parse these ids, so they have Hadoop's form.
-        job = f"{zlib.crc32(task.job.encode())}_{step + 1:04d}"
+        job = f"{zlib.crc32(task.job.encode())}_{map_stages.index(maps) + 1:04d}"
         name = f"{job}_{'m' if is_map else 'r'}_{task.partition:06d}"
         properties = {
             "mapreduce.job.id": f"job_{job}",
             "mapreduce.job.name": plan.name,
-            "mapreduce.job.maps": str(next(stage.tasks for stage in plan.stages if stage.step == step)),
+            "mapreduce.job.maps": str(maps.tasks),
             "mapreduce.job.reduces": str(plan.stage(reduces).tasks if reduces else 0),
             "mapreduce.job.local.dir": self.temporary,
             "mapreduce.task.id": f"task_{name}",

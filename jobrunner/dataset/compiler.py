@@ -11,13 +11,12 @@ observe that order, as `limit` does, the shuffle partitions by range instead, so
 import re
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
 
-from jobrunner.api.graph import GraphBuilder
-from jobrunner.api.job import Job
+from jobrunner.api.job import Input, Job
 from jobrunner.dataset.columnar import ColumnarProject
 from jobrunner.dataset.estimates import expected_fields, is_small
 from jobrunner.dataset.grouping import Aggregation, MapGroups, Project
@@ -40,17 +39,30 @@ from jobrunner.dataset.operators import (
     Ungroup,
 )
 from jobrunner.dataset.plan import Call, Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
+from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format
 from jobrunner.formats.tabular.columnar import ColumnFormat
 from jobrunner.formats.values.items import Items
-from jobrunner.functions.decorators import Stream, user_functions
+from jobrunner.functions.decorators import Stream
 from jobrunner.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
-from jobrunner.graph.definition import Input
+from jobrunner.graph.builder import GraphBuilder
 from jobrunner.protocol.client import EDGES_MAX
 
 _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.
 _NAME_CHARS_MAX = 22  # The stages that the graph adds have longer names.
+
+
+_Holder = TypeVar("_Holder", Operator, JoinSpec)
+
+
+class _Shuffling(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
+
+    is_sorted: bool = False
+    tasks: int = 0
+    combine: object = None
+    sort_values: bool = False
 
 
 class _Branch(msgspec.Struct, frozen=True):
@@ -58,24 +70,21 @@ class _Branch(msgspec.Struct, frozen=True):
 
     source: Input | None = None
     parents: tuple[str, ...] = ()
-    shuffle: dict[str, Any] | None = None  # Options of `GraphBuilder.reduce`.
+    shuffle: _Shuffling | None = None
     operators: tuple[Operator, ...] = ()
     calls: tuple[Call, ...] = ()
     broadcasts: tuple[str, ...] = ()
 
     def then(self, operator: Operator, call: Call | None = None) -> "_Branch":
-        if call is None or call in self.calls[-1:]:
-            calls = self.calls
-        else:
-            calls = (*self.calls, call)
+        """Return the branch with one more operator."""
+        calls = self.calls
+        if call is not None and call not in calls[-1:]:
+            calls = (*calls, call)
         earlier = self.operators
         if isinstance(operator, Project) and earlier and isinstance(earlier[-1], BroadcastJoin):
             earlier = (*earlier[:-1], replace(earlier[-1], wanted=operator.fields_read))
         if isinstance(operator, Apply) and not operator.takes_batches:
-            earlier = tuple(
-                replace(one, spec=replace(one.spec, copies=True)) if isinstance(one, Join | BroadcastJoin) else one
-                for one in earlier
-            )
+            earlier = tuple(map(_with_copied_rows, earlier))
         return replace(self, operators=(*earlier, operator), calls=calls)
 
     def with_filters_joined(self) -> "_Branch":
@@ -98,16 +107,18 @@ class _Branch(msgspec.Struct, frozen=True):
         if not (project.fields_read and folds and has_own_values):
             return self
         join = None
-        if earlier and isinstance(earlier[-1], BroadcastJoin):
+        if earlier and isinstance(earlier[-1], BroadcastJoin) and _joins_in_columns(earlier[-1].spec):
             join = earlier[-1]
-        if join and (join.spec.suffix or join.spec.left.is_tuple or not join.spec.left.fields):
-            join = None
-        operators = (*earlier[: -1 if join else None], ColumnarProject(join, project, aggregation))
-        return replace(self, operators=operators)
+            earlier = earlier[:-1]
+        return replace(self, operators=(*earlier, ColumnarProject(join, project, aggregation)))
 
     @property
     def has_one_task(self) -> bool:
-        return self.shuffle is not None and self.shuffle["tasks"] == 1
+        return self.shuffle is not None and self.shuffle.tasks == 1
+
+    @property
+    def has_task_per_reducer(self) -> bool:
+        return self.shuffle is not None and not self.shuffle.tasks
 
     @property
     def is_in_arrow(self) -> bool:
@@ -116,8 +127,26 @@ class _Branch(msgspec.Struct, frozen=True):
         return isinstance(input_format(self.source.format), ColumnFormat)
 
 
+def _with_copied_rows(operator: Operator) -> Operator:
+    """Make a join copy its rows, because a later function may change them."""
+    if isinstance(operator, Join | BroadcastJoin):
+        return replace(operator, spec=replace(operator.spec, copies=True))
+    return operator
+
+
+def _joins_in_columns(spec: JoinSpec) -> bool:
+    """Return whether `ColumnarProject` can take over a broadcast join."""
+    return bool(spec.left.fields) and not spec.left.is_tuple and not spec.suffix
+
+
 def compile_job(
-    root: Node, sink: Operator, format: Any, *, is_ordered: bool = False, parts: int | None = None, **options: Any
+    root: Node,
+    sink: Operator,
+    format: OutputFormat | str,
+    *,
+    is_ordered: bool = False,
+    parts: int | None = None,
+    **options: Any,
 ) -> Job:
     """Return the job that passes the records of `root` through `sink` to the output. Raises SpecError.
 
@@ -126,25 +155,42 @@ def compile_job(
     """
     compiler = _Compiler(root, is_ordered=is_ordered)
     branches = compiler.branches_of(root)
-    if parts and any(branch.shuffle is None or branch.shuffle["tasks"] for branch in branches):
-        branches = [compiler.gather(compiler.few(branches), tasks=int(parts == 1))]
+    if parts and not all(branch.has_task_per_reducer for branch in branches):
+        tasks = 1 if parts == 1 else 0
+        branches = [compiler.gather(compiler.few(branches), tasks=tasks)]
     for branch in branches:
-        last = BatchesToOutput() if isinstance(sink, ToOutput) and branch.is_in_arrow else sink
-        compiler.graph.write(compiler.close(branch.then(last)), format=format)
-    job = compiler.graph.build(**options)
-    check_loop_variables(one for step in job.steps for part in (step.map, step.reduce) for one in user_functions(part))
+        last = sink
+        if isinstance(sink, ToOutput) and branch.is_in_arrow:
+            last = BatchesToOutput()
+        compiler.builder.write(compiler.close(branch.then(last)), format=format)
+    job = Job.from_graph(compiler.builder.build(), **options)
+    check_loop_variables(job.graph.user_functions())
     return job
 
 
+def _ordered_nodes(nodes: Sequence[Node], *, is_ordered: bool) -> set[Node]:
+    """Return the nodes whose order can be observed. `nodes` are in topological order, and end with the root."""
+    ordered = set[Node]()
+    if is_ordered:
+        ordered.add(nodes[-1])
+    for node in reversed(nodes):
+        if isinstance(node, Shuffle):
+            sees_order = node.sees_order
+        else:
+            sees_order = isinstance(node, Limit) or node in ordered
+        if sees_order:
+            ordered.update(node.inputs)
+    return ordered
+
+
 class _Compiler:
+    """Turns the nodes of one plan into branches, and adds each branch that it closes to `builder`."""
+
     def __init__(self, root: Node, *, is_ordered: bool) -> None:
-        self.graph = GraphBuilder()
+        self.builder = GraphBuilder()
         self._nodes = topological(root)
         self._uses = Counter(source for node in self._nodes for source in node.inputs)
-        self._ordered = {root} if is_ordered else set()  # The nodes whose order can be observed.
-        for node in reversed(self._nodes):
-            if node.sees_order if isinstance(node, Shuffle) else isinstance(node, Limit) or node in self._ordered:
-                self._ordered.update(node.inputs)
+        self._ordered = _ordered_nodes(self._nodes, is_ordered=is_ordered)
         self._branches: dict[Node, list[_Branch]] = {}
         self._stages = 0
         self._methods = Counter[str]()  # Keys so far, by method.
@@ -153,9 +199,8 @@ class _Compiler:
         for number, node in enumerate(self._nodes):
             branches = self._compile(node, number, [self._branches[source] for source in node.inputs])
             if self._uses[node] > 1:
-                self._branches[node] = [_loading(self._store(one)) for one in branches]
-            else:
-                self._branches[node] = branches
+                branches = [_loading(self._store(branch)) for branch in branches]
+            self._branches[node] = branches
         return self._branches[root]
 
     def _compile(self, node: Node, number: int, inputs: list[list[_Branch]]) -> list[_Branch]:
@@ -169,38 +214,48 @@ class _Compiler:
             case Concat():
                 return [branch for branches in inputs for branch in branches]
             case Shuffle():
-                options: dict[str, Any] = {"combine": node.combine, "sort_values": node.sort_values}
-                parents = self._close_all(self.few(inputs[0]), self._numbered(node.before), node.call, node.combine)
-                is_sorted = node.is_sorted or node in self._ordered
-                return [_reducing(parents, is_sorted=is_sorted, **options).then(node.after, node.call)]
+                return [self._shuffle(node, inputs[0])]
             case Limit():
-                return [self._limit(replace(node, before=self._numbered(node.before)), inputs[0])]
+                return [self._limit(node, inputs[0])]
         assert isinstance(node, Joined), node
-        spec = self._numbered(node.spec)
-        (left, right, *_) = node.inputs
-        if spec.how != "inner" and spec.right_fields is None:
-            spec = replace(spec, right_fields=expected_fields(right))
-            inputs[1] = self._side(inputs[1], spec.right_fields)
-        if spec.how == "outer" and spec.left_fields is None:
-            spec = replace(spec, left_fields=expected_fields(left))
-            inputs[0] = self._side(inputs[0], spec.left_fields)
-        is_wanted = node.broadcast or (node.broadcast is None and spec.suffix is None and is_small(right))
-        if is_wanted and spec.how != "outer":
-            return self._broadcast_join(node, spec, *inputs)
-        return self._join(node, spec, *inputs)
+        return self._join(node, *inputs)
 
-    def _numbered(self, holder: Any) -> Any:
+    def _numbered(self, holder: _Holder) -> _Holder:
         """Return an operator or a JoinSpec whose keys say which call of their method they belong to: "join #2".
 
         Tasks raise and refute suspicions by their message, so those of different calls must differ.
         """
-        for name, key in asdict(holder).items() if holder is not None else ():
-            if isinstance(key, Key):
-                self._methods[key.method] += 1
-                if (count := self._methods[key.method]) > 1:
-                    method, comma, side = key.method.partition(",")
-                    holder = replace(holder, **{name: replace(key, method=f"{method} #{count}{comma}{side}")})
+        for name, key in asdict(holder).items():
+            if not isinstance(key, Key):
+                continue
+            self._methods[key.method] += 1
+            count = self._methods[key.method]
+            if count > 1:
+                method, comma, side = key.method.partition(",")
+                holder = replace(holder, **{name: replace(key, method=f"{method} #{count}{comma}{side}")})
         return holder
+
+    def _shuffle(self, node: Shuffle, branches: list[_Branch]) -> _Branch:
+        parents = self._close_all(self.few(branches), self._numbered(node.before), node.call, node.combine)
+        is_sorted = node.is_sorted or node in self._ordered
+        shuffle = _Shuffling(is_sorted=is_sorted, combine=node.combine, sort_values=node.sort_values)
+        return _Branch(parents=parents, shuffle=shuffle).then(node.after, node.call)
+
+    def _join(self, node: Joined, left: list[_Branch], right: list[_Branch], *summary: list[_Branch]) -> list[_Branch]:
+        spec = self._numbered(node.spec)
+        left_node, right_node, *_ = node.inputs
+        if spec.how != "inner" and spec.right_fields is None:
+            spec = replace(spec, right_fields=expected_fields(right_node))
+            right = self._side(right, spec.right_fields)
+        if spec.how == "outer" and spec.left_fields is None:
+            spec = replace(spec, left_fields=expected_fields(left_node))
+            left = self._side(left, spec.left_fields)
+        broadcasts = node.broadcast
+        if broadcasts is None:
+            broadcasts = spec.suffix is None and is_small(right_node)
+        if broadcasts and spec.how != "outer":
+            return self._broadcast_join(node, spec, left, right, *summary)
+        return [self._shuffle_join(node, spec, left, right)]
 
     def _side(self, branches: list[_Branch], fields: tuple[Any, ...] | None) -> list[_Branch]:
         """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""
@@ -209,30 +264,38 @@ class _Compiler:
         return [branch.with_filters_joined() for branch in self.few(branches)]
 
     def _limit(self, node: Limit, branches: list[_Branch]) -> _Branch:
-        if node.before is None and len(branches) == 1 and branches[0].has_one_task:
-            return branches[0].then(Head(node.count), node.call)
-        if node.before is None:
+        if node.before is not None:
+            before = self._numbered(node.before)
+        else:
             branches = [branch.then(Head(node.count), node.call) for branch in branches]
-        parents = self._close_all(self.few(branches), node.before or Store(), node.call)
-        return _reducing(parents, tasks=1).then(Ungroup()).then(Head(node.count), node.call)
+            if len(branches) == 1 and branches[0].has_one_task:
+                return branches[0]
+            before = Store()
+        parents = self._close_all(self.few(branches), before, node.call)
+        return _Branch(parents=parents, shuffle=_Shuffling(tasks=1)).then(Ungroup()).then(Head(node.count), node.call)
 
-    def _join(self, node: Joined, spec: JoinSpec, left: list[_Branch], right: list[_Branch]) -> list[_Branch]:
+    def _shuffle_join(self, node: Joined, spec: JoinSpec, left: list[_Branch], right: list[_Branch]) -> _Branch:
         lefts = self._close_all(self.few(left), JoinSide(spec.left, True, spec.how != "inner"), node.call)
         rights = self._close_all(self.few(right), JoinSide(spec.right, False, spec.how == "outer"), node.call)
-        return [_reducing((*rights, *lefts), is_sorted=node in self._ordered).then(Join(spec), node.call)]
+        shuffle = _Shuffling(is_sorted=node in self._ordered)
+        return _Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec), node.call)
 
     def _broadcast_join(
-        self, node: Joined, spec: JoinSpec, left: list[_Branch], *small: list[_Branch]
+        self, node: Joined, spec: JoinSpec, left: list[_Branch], right: list[_Branch], summary: Sequence[_Branch] = ()
     ) -> list[_Branch]:
-        sources = [[self._store(branch) for branch in self.few(branches)] for branches in small]
+        right_stages = [self._store(branch) for branch in self.few(right)]
+        summary_stages = [self._store(branch) for branch in self.few(list(summary))]
+        added = (*right_stages, *summary_stages)
         joined = []
         for branch in left:
-            added = [name for names in sources for name in names]
             if len(branch.parents) + len({*branch.broadcasts, *added}) > EDGES_MAX:
                 branch = _loading(self._store(branch))
-            branch = replace(branch, broadcasts=tuple(dict.fromkeys((*branch.broadcasts, *added))))
-            edges, *summary = (tuple(map(branch.broadcasts.index, names)) for names in sources)
-            joined.append(branch.then(BroadcastJoin(spec, edges, summary[0] if summary else ()), node.call))
+            broadcasts = tuple(dict.fromkeys((*branch.broadcasts, *added)))
+            # An operator holds no stage name, so it refers to a broadcast edge by position.
+            right_edges = tuple(map(broadcasts.index, right_stages))
+            summary_edges = tuple(map(broadcasts.index, summary_stages))
+            join = BroadcastJoin(spec, right_edges, summary_edges)
+            joined.append(replace(branch, broadcasts=broadcasts).then(join, node.call))
         return joined
 
     def few(self, branches: list[_Branch]) -> list[_Branch]:
@@ -243,13 +306,20 @@ class _Compiler:
 
     def gather(self, branches: list[_Branch], tasks: int = 0) -> _Branch:
         """Return one branch with the records of all, in order. Unless it has one task, it has one for each reducer."""
-        return _reducing(self._close_all(branches, ByPosition()), is_sorted=not tasks, tasks=tasks).then(Ungroup())
+        parents = self._close_all(branches, ByPosition())
+        return _Branch(parents=parents, shuffle=_Shuffling(is_sorted=not tasks, tasks=tasks)).then(Ungroup())
 
     def _close_all(
         self, branches: list[_Branch], last: Operator, call: Call | None = None, combine: object = None
     ) -> tuple[str, ...]:
-        ended = (branch.then(last.for_branch(at), call) for at, branch in enumerate(branches))
-        return tuple(self.close(one.in_columns(combine) if isinstance(combine, Aggregation) else one) for one in ended)
+        """End each branch with the operator `last`, and return the names of their stages."""
+        names = []
+        for position, branch in enumerate(branches):
+            ended = branch.then(last.for_branch(position), call)
+            if isinstance(combine, Aggregation):
+                ended = ended.in_columns(combine)
+            names.append(self.close(ended))
+        return tuple(names)
 
     def _store(self, branch: _Branch) -> str:
         """Return a stage whose unpartitioned output has the records of the branch."""
@@ -261,40 +331,45 @@ class _Compiler:
         """Add a branch to the graph as a stage, and return its name."""
         self._stages += 1
         name = _stage_name(self._stages, branch.calls)
-        graph = self.graph
+        label = " -> ".join(map(str, branch.calls)) or "copying"
         broadcasts = branch.broadcasts
         if branch.shuffle is not None:
-            graph.reduce(
-                name, Fused(branch.operators, "groups"), *branch.parents, broadcasts=broadcasts, **branch.shuffle
+            return self.builder.reduce(
+                name,
+                Fused(branch.operators, "groups"),
+                *branch.parents,
+                combine=branch.shuffle.combine,
+                partition=TotalOrder() if branch.shuffle.is_sorted else None,
+                sort_values=branch.shuffle.sort_values,
+                tasks=branch.shuffle.tasks,
+                broadcasts=broadcasts,
+                label=label,
             )
-        elif branch.source is None:
-            graph.map(name, Fused(branch.operators, "records"), *branch.parents, broadcasts=broadcasts)
-        else:
-            format = input_format(branch.source.format)
-            has_batches = not (isinstance(format, Items) or format.one_record_per_file)
-            stream: Stream = "batches" if has_batches and branch.operators[0].takes_batches else "records"
-            graph.read(name, branch.source.urls, Fused(branch.operators, stream), format=format, broadcasts=broadcasts)
-        graph.describe(name, " -> ".join(map(str, branch.calls)) or "copying")
-        return name
+        if branch.source is None:
+            function = Fused(branch.operators, "records")
+            return self.builder.map(name, function, *branch.parents, broadcasts=broadcasts, label=label)
+        format = input_format(branch.source.format)
+        has_batches = not (isinstance(format, Items) or format.one_record_per_file)
+        stream: Stream = "records"
+        if has_batches and branch.operators[0].takes_batches:
+            stream = "batches"
+        function = Fused(branch.operators, stream)
+        return self.builder.read(name, branch.source.urls, function, format=format, broadcasts=broadcasts, label=label)
 
 
 def _loading(stage: str) -> _Branch:
     return _Branch(parents=(stage,), operators=(Load(),))
 
 
-def _reducing(parents: tuple[str, ...], *, is_sorted: bool = False, tasks: int = 0, **options: Any) -> _Branch:
-    return _Branch(
-        parents=parents, shuffle={"partition": TotalOrder() if is_sorted else None, "tasks": tasks, **options}
-    )
-
-
 def _stage_name(number: int, calls: Sequence[Call]) -> str:
     """Return a name such as "2-parse-is_paid". If not everything fits, the user's own functions are preferred."""
     everything = [call.function or call.method for call in calls] or ["copy"]
-    for words in (everything, [call.function for call in calls if call.function] or everything):
+    functions = [call.function for call in calls if call.function] or everything
+    for words in (everything, functions):
         name = re.sub(r"[^A-Za-z0-9_-]", "", "-".join([str(number), *dict.fromkeys(words)]))
         if len(name) <= _NAME_CHARS_MAX:
             return name
+    # One more character shows whether the last word that fits is complete.
     name = name[: _NAME_CHARS_MAX + 1]
     if name.count("-") > 1:
         return name.rpartition("-")[0]

@@ -33,7 +33,7 @@ from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Sum
-from jobrunner.graph.definition import check_call_limits
+from jobrunner.graph.limits import check_call_limits
 from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
 
 if TYPE_CHECKING:

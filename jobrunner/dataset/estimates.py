@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from jobrunner.api.job import Input
 from jobrunner.dataset.grouping import ByOrder, ByValue, FinishAggregation
 from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Filter
@@ -22,7 +23,7 @@ from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.lines import LineFormat
 from jobrunner.formats.values.items import Items
-from jobrunner.graph.definition import Input
+from jobrunner.graph.stages import Source
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.shipping.loading.importing import is_importing
 from jobrunner.spec.plan_values import InputFile
@@ -35,7 +36,7 @@ BROADCAST_BYTES_MAX, BROADCAST_RECORDS_MAX = 10 << 20, 200_000  # A larger side 
 _HEAD_BYTES = 1 << 16
 
 
-def local_files(source: Input) -> Sequence[InputFile]:
+def local_files(source: Input | Source) -> Sequence[InputFile]:
     """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
     from jobrunner.storage.listing import list_sources
 

@@ -5,9 +5,9 @@ import sys
 
 import msgspec
 
+from jobrunner.api.job import Input
 from jobrunner.dataset.joins import JoinSpec
 from jobrunner.dataset.operators import Operator
-from jobrunner.graph.definition import Input
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -28,7 +28,9 @@ def called(method: str, arguments: str = "", function: str = "") -> Call:
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
         frame = frame.f_back
     place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-    return Call(method, arguments, place, "" if function == "lambda" else function)
+    if function == "lambda":
+        function = ""
+    return Call(method=method, arguments=arguments, place=place, function=function)
 
 
 class Node(msgspec.Struct, frozen=True, eq=False):

@@ -97,7 +97,7 @@ class Runs:
             return job, result.id, list(result.results())
 
     def _run(self, job: Job, options: dict[str, Any]) -> "JobResult":
-        if options.get("reducers") and not any(stage.is_reduce for stage in job.stages):
+        if options.get("reducers") and not job.graph.has_reduce:
             del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
         result = job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
         self._last = job, result
@@ -121,7 +121,7 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
     _, order, memo_size = max(headers, key=lambda header: (header[0] == job_id, header[0]))
-    register_classes(snapshot_of(job).classes)
+    register_classes(snapshot_of(job.graph).classes)
     order_classes(tuple(order), memo_size)
     sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
     return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
@@ -131,7 +131,7 @@ def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
     statuses = {}
     if result:
         statuses = {str(stage.name): stage for stage in result.status.stages}
-    for stage in job.stages:
+    for stage in job.graph.stages:
         yield f"{stage.name}: {stage.label}"
         if stage.parents:
             yield f"    reads {', '.join(stage.parents)} ({'shuffle' if stage.is_reduce else 'one-to-one'})"
@@ -140,7 +140,7 @@ def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
         if result is not None:
             status = statuses[stage.name]
             yield f"    {status.tasks} task{'s' * (status.tasks != 1)}; {status.describe_totals()}"
-        elif not stage.parents and (files := local_files(job.sources[stage.first_source])):
+        elif stage.sources and (files := local_files(stage.sources[0])):
             size = sum(max(0, file.bytes) for file in files)
             yield f"    reads {size} bytes in {len(files)} file{'s' * (len(files) != 1)}"
 

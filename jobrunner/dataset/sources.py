@@ -6,6 +6,7 @@
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+from jobrunner.api.job import Input
 from jobrunner.dataset.dataset import Dataset, Row
 from jobrunner.dataset.plan import Read, called
 from jobrunner.errors import SpecError
@@ -16,7 +17,6 @@ from jobrunner.formats.tabular.parquet import Parquet
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.text import Text
-from jobrunner.graph.definition import Input
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.spec.wording import nearest
 from jobrunner.storage.urls import shown_url

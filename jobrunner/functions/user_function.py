@@ -21,7 +21,7 @@ from functools import lru_cache, partial
 from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
 from operator import index
 from types import CodeType, GeneratorType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -40,6 +40,9 @@ from jobrunner.functions.decorators import (
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count
 from jobrunner.functions.slot_state import slot_state
+
+if TYPE_CHECKING:
+    from jobrunner.graph.stages import StageFunctions
 
 _PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
@@ -361,17 +364,17 @@ def forward(pair: tuple[Any, Any]) -> Iterator[tuple[Any, Any]]:
     yield pair
 
 
-def combiner_of(step: Any) -> Any:
-    """Return a step's combiner: its built-in reducer or its combine function."""
-    if isinstance(step.reduce, BuiltinReducer):
-        return step.reduce
-    return step.combine
+def combiner_of(stage: "StageFunctions") -> Any:
+    """Return a stage's combiner: its built-in reducer or its combine function."""
+    if isinstance(stage.reduce, BuiltinReducer):
+        return stage.reduce
+    return stage.combine
 
 
-def prepare_map(step: Any) -> UserFunction:
-    """Prepare a step's map function. It may emit bare keys if they are only counted."""
-    function = prepare_function(step.map, counted=isinstance(combiner_of(step), Count))
-    return with_limits(function, getattr(step, "limits", None))
+def prepare_map(stage: "StageFunctions") -> UserFunction:
+    """Prepare a stage's map function. It may emit bare keys if they are only counted."""
+    function = prepare_function(stage.map, counted=isinstance(combiner_of(stage), Count))
+    return with_limits(function, stage.limits)
 
 
 def function_name(function: object) -> str:

@@ -1,1 +1,12 @@
-"""Job definitions, which every front end builds."""
+"""The stage graph: the one description of a job that every front end builds, and that all lower layers read.
+
+    Job(map=...), Job(steps=...) ─┐
+    Dataset ──────────────────────┼─► GraphBuilder ─► JobGraph ─┬─► planner:  task counts and edges, for the masters
+    Streaming, mrjob ─────────────┘                             └─► shipping: each stage's functions, for the workers
+
+    stages    JobGraph, Stage, Source and StageFunctions, which are immutable
+    builder   GraphBuilder, which also adds the stages that copy rows and those that sample keys
+    limits    validation of resource requests and call limits
+
+The package performs no I/O. It must not know any front end, or how many tasks a run will have.
+"""

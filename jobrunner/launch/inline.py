@@ -17,17 +17,19 @@ from pathlib import Path
 
 import msgspec
 
+from jobrunner.client.submit import sentinel
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import CommitRefused, Fatal, SpecError, StorageFailed
 from jobrunner.functions.pickling import register_classes
 from jobrunner.functions.random_numbers import generators_borrowed
 from jobrunner.functions.slot_state import new_slot, random_state_kept
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import AttemptId, StageName
 from jobrunner.launch.rollback import Checkpoint
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
+from jobrunner.planner.request import JobRequest
 from jobrunner.protocol.client import JobError, JobState, JobStatus, OutputTotals, StageStatus
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
@@ -37,12 +39,12 @@ from jobrunner.runtime.replay import LocalAttempts
 from jobrunner.runtime.user_code import describe_failure, original_error
 from jobrunner.shipping.bundle import open_code
 from jobrunner.shipping.loading.side_files import files_here
-from jobrunner.shipping.packing.pickling import snapshot_of, step_codes
+from jobrunner.shipping.packing.pickling import shipped_functions, snapshot_of
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.exclusive import exclusive
 from jobrunner.submission.leftovers import clean_up_leftovers
-from jobrunner.submission.prepare import JobRequest, prepare, sentinel
+from jobrunner.submission.prepare import prepare
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +57,7 @@ class LocalJob:
     After `run`, `tally` has the job's counters and notes, and `sealed` the winner of each partition of the output.
     """
 
-    def __init__(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
+    def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
         self._job = job
         self._snapshot = snapshot
         self._code = code
@@ -90,7 +92,7 @@ class LocalJob:
             self.isolated() if keeps else nullcontext(),
             new_slot(),
         ):
-            attempts = LocalAttempts(JobCode(plan, "", step_codes(self._job)), Path(home), storage=storage)
+            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), Path(home), storage=storage)
             self._run_stages(attempts.run if keeps else self.isolated()(attempts.run), plan)
 
     def _run_stages(self, run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> None:
@@ -124,7 +126,7 @@ class LocalJob:
 
 
 @exclusive()
-def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
+def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 
     `slots` is the slot count to plan for. Raises SpecError, and the errors of a commit.
@@ -135,10 +137,9 @@ def run_in_process(job: JobDefinition, request: JobRequest, settings: Settings, 
     if settings.output.external_lock:
         raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
-    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
-    built = prepare(job, request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
-    job = request.applied_to(job)
-    local = LocalJob(job, snapshot_of(job), built.blobs[built.plan.code])
+    clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
+    built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
+    local = LocalJob(request.graph, snapshot_of(request.graph), built.blobs[built.plan.code])
     committer = committer_for(built.plan)
     with sentinel(built.plan):
         try:

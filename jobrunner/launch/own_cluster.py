@@ -16,15 +16,16 @@ import msgspec
 
 from jobrunner.client.client import Client
 from jobrunner.client.handle import ENDED, JobHandle, add_resume_note
+from jobrunner.client.submit import send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
-from jobrunner.graph.definition import JobDefinition
 from jobrunner.launch.progress import OnStatus, Outcome, wait_for_end
+from jobrunner.planner.request import JobRequest
 from jobrunner.protocol.client import JobState, JobStatus, Keeping
 from jobrunner.protocol.run_options import LaunchOptions
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.spec.settings import ClusterSection, Settings
 from jobrunner.submission.leftovers import clean_up_leftovers
-from jobrunner.submission.prepare import JobRequest, prepare, send
+from jobrunner.submission.prepare import prepare
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
@@ -42,12 +43,12 @@ _TOO_LATE = "too late"
 
 
 def prepare_embedded(
-    cluster: "EmbeddedCluster", job: JobDefinition, request: JobRequest, settings: Settings, *, workers: int, slots: int
+    cluster: "EmbeddedCluster", request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError."""
-    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
+    clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
     kept = partial(_cached_work, settings)
-    built = prepare(job, request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
+    built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
     _check_fits(built, settings, workers=workers, slots=slots)
     cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
     cluster.wait_for_masters()
@@ -55,7 +56,7 @@ def prepare_embedded(
 
 
 def prepare_on_ray(
-    stack: contextlib.ExitStack, job: JobDefinition, request: JobRequest, settings: Settings, given: LaunchOptions
+    stack: contextlib.ExitStack, request: JobRequest, settings: Settings, given: LaunchOptions
 ) -> tuple["RayJobCluster", "BuiltJob"]:
     """Plan a job and start a cluster for it on Ray, which stops with `stack`. Raises SpecError or Unavailable."""
     from jobrunner.cluster.ray.job import start_job_cluster
@@ -64,8 +65,8 @@ def prepare_on_ray(
     def cluster() -> "RayJobCluster":
         return stack.enter_context(start_job_cluster(_ray_request(settings, given)))
 
-    clean_up_leftovers(request.output, request.job_id, settings, format=job.output_format)
-    built = prepare(job, request, settings, slots=lambda: cluster().slots)
+    clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
+    built = prepare(request, settings, slots=lambda: cluster().slots)
     cluster().begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
     return cluster(), built
 

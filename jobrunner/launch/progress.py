@@ -11,15 +11,13 @@ if TYPE_CHECKING:
     from jobrunner.client.handle import JobHandle
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.formats.outputs import OutputFormat
-    from jobrunner.graph.definition import JobDefinition
+    from jobrunner.planner.request import JobRequest
     from jobrunner.protocol.client import JobStatus
-    from jobrunner.submission.prepare import JobRequest
 
 
 class Started(msgspec.Struct, frozen=True):
     """A job whose tasks are about to run."""
 
-    job: "JobDefinition"
     request: "JobRequest"
     slots: Callable[[], int]  # Of the cluster. It may send a request to the masters.
     cluster: "JobCluster | None" = None  # Set if the cluster was started for this job.

@@ -1,14 +1,13 @@
 """The plan with which `jobrunner replay` runs an attempt: optionally with new code, and reusing upstream tasks."""
 
 import contextlib
-import dataclasses
 from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.registry import describe_format
-from jobrunner.graph.definition import Input, JobDefinition
+from jobrunner.graph.stages import JobGraph, Source
 from jobrunner.ids import AttemptId
 from jobrunner.planner.plan import JobPlan
 from jobrunner.resume.matching import History
@@ -20,7 +19,7 @@ from jobrunner.spec.plan_values import InputPlan
 
 
 def plan_replay(
-    plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[Store], job: JobDefinition | None
+    plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[Store], job: JobGraph | None
 ) -> tuple[JobPlan, bytes]:
     """Return the plan and the code bundle for a replay, which keeps no work itself.
 
@@ -52,9 +51,9 @@ def _history(plan: JobPlan, stores: Iterable[Store]) -> History | None:
     return history if history.runs else None
 
 
-def _with_code(plan: JobPlan, code: bytes, job: JobDefinition, history: History | None) -> tuple[JobPlan, bytes]:
+def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | None) -> tuple[JobPlan, bytes]:
     for what, found, allowed in (
-        ("stages", [node.name for node in job.stages], [stage.name for stage in plan.stages if not stage.is_side]),
+        ("stages", [stage.name for stage in job.stages], [stage.name for stage in plan.stages if not stage.is_side]),
         ("named outputs", list(job.named_outputs), list(plan.named_outputs)),
         ("input formats", _format_names(job.sources), _format_names(plan.sources)),
     ):
@@ -62,7 +61,7 @@ def _with_code(plan: JobPlan, code: bytes, job: JobDefinition, history: History 
             submitted = f"those of the submitted job: {', '.join(allowed) or 'none'}"
             raise SpecError(f"--code: found a job with the {what} {', '.join(found) or 'none'}, allowed: {submitted}")
     # The shipped files stay as they were submitted, since they may have come from the command line.
-    job = dataclasses.replace(job, files=(), archives=(), requirements=())
+    job = replace(job, files=(), archives=(), requirements=())
     before = open_code(code)
     snapshot = snapshot_of(job)
     bundle = open_code(pack_job(job, snapshot=snapshot))
@@ -73,5 +72,5 @@ def _with_code(plan: JobPlan, code: bytes, job: JobDefinition, history: History 
     return plan, code
 
 
-def _format_names(sources: Iterable[Input | InputPlan]) -> list[str]:
+def _format_names(sources: Iterable[Source | InputPlan]) -> list[str]:
     return [describe_format(source.format)["type"] for source in sources]

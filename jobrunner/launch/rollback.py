@@ -38,7 +38,7 @@ class Checkpoint:
         self._undo: list[Callable[[], object]] = []
         self._iterators: list[tuple[Any, str, Any]] = []
         self._imported = set(sys.modules)
-        pending = [snapshot.steps, *snapshot.values()]
+        pending = [snapshot.roots, *snapshot.values()]
         for module in snapshot.used:
             self._save_attributes(sys.modules[module], snapshot.names)
         for kind in snapshot.classes:

@@ -36,8 +36,8 @@ from jobrunner.system.hash_seed import has_hash_seed
 if TYPE_CHECKING:
     from jobrunner.client.client import Client
     from jobrunner.client.handle import JobHandle, JobResult
-    from jobrunner.graph.definition import JobDefinition
-    from jobrunner.submission.prepare import JobRequest
+    from jobrunner.graph.stages import FrontEnd, JobGraph
+    from jobrunner.planner.request import JobRequest
 
 # The options that cannot be given together with the first one.
 _EXCLUDED = {
@@ -53,7 +53,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     options: LaunchOptions  # Only those that were given. The next two fields stand for `settings` and `cluster`.
     load_settings: Callable[[], Settings]
     connect: "Callable[[], Client] | None"  # Set to use a running cluster, which has its own settings.
-    load_job: "Callable[[], tuple[JobDefinition, JobRequest]]"
+    load_job: "Callable[[], JobRequest]"
     forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job can go on without this process.
 
@@ -76,7 +76,7 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
     return _run_embedded(launch, options, progress)
 
 
-def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
+def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
     from jobrunner.client.client import Client
     from jobrunner.client.handle import result_for_python
@@ -92,8 +92,8 @@ def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
         options=select_options(LaunchOptions, given),
         load_settings=partial(resolve_settings, given.get("settings")),
         connect=connect,
-        load_job=lambda: (job, make_request(job, **select_options(SubmitOptions, given))),
-        forks_tasks=partial(_needs_own_hash_seed, job),
+        load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
+        forks_tasks=partial(_needs_own_hash_seed, job.graph),
     )
     outcome = run_job(launch, lambda started: nullcontext(notebook_progress()))
     return result_for_python(outcome.status, outcome.cluster_options, is_resumable=outcome.is_resumable)
@@ -128,37 +128,35 @@ def _check_combination(launch: Launch) -> None:
 
 
 def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:
-    from jobrunner.formats.registry import output_format
-    from jobrunner.submission.prepare import submit
+    from jobrunner.client.submit import submit
 
-    job, request = launch.load_job()
-    handle = submit(client, job, request)
-    with progress(Started(job, request, client.slots)) as on_status:
+    request = launch.load_job()
+    handle = submit(client, request)
+    with progress(Started(request, client.slots)) as on_status:
         outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
-    return msgspec.structs.replace(outcome, output_format=output_format(job.output_format))
+    return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 
 
 def _run_inline(launch: Launch, progress: Progress) -> Outcome:
-    from jobrunner.formats.registry import output_format
     from jobrunner.launch.inline import run_in_process
     from jobrunner.protocol.host import default_slots
 
     settings = launch.load_settings()
-    job, request = launch.load_job()
+    request = launch.load_job()
     slots = default_slots(settings, slots=launch.options.get("slots"))
-    with _signals_as_interrupts(launch), progress(Started(job, request, lambda: slots)):
-        status = run_in_process(job, request, settings, slots=slots)
-    return Outcome(status, output_format=output_format(job.output_format))
+    with _signals_as_interrupts(launch), progress(Started(request, lambda: slots)):
+        status = run_in_process(request, settings, slots=slots)
+    return Outcome(status, output_format=request.graph.output_format)
 
 
 def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
     from jobrunner.launch.own_cluster import prepare_on_ray, run_built
 
     settings = launch.load_settings()
-    job, request = launch.load_job()
+    request = launch.load_job()
     with _signals_as_interrupts(launch), ExitStack() as stack:
-        cluster, built = prepare_on_ray(stack, job, request, settings, launch.options)
-        with progress(Started(job, request, lambda: cluster.slots, cluster)) as on_status:
+        cluster, built = prepare_on_ray(stack, request, settings, launch.options)
+        with progress(Started(request, lambda: cluster.slots, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 
 
@@ -180,15 +178,15 @@ def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) ->
         _signals_as_interrupts(launch),
         launcher.start(settings, masters=options["masters"], workers=workers, slots=slots) as cluster,
     ):
-        job, request = launch.load_job()
+        request = launch.load_job()
         from jobrunner.launch.own_cluster import prepare_embedded, run_built
 
-        built = prepare_embedded(cluster, job, request, settings, workers=workers, slots=slots)
-        with progress(Started(job, request, lambda: slots * workers, cluster)) as on_status:
+        built = prepare_embedded(cluster, request, settings, workers=workers, slots=slots)
+        with progress(Started(request, lambda: slots * workers, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 
 
-def _needs_own_hash_seed(job: "JobDefinition") -> bool:
+def _needs_own_hash_seed(job: "JobGraph") -> bool:
     """Return whether tasks must be forks of this program, because they may compare their `hash()` with its values.
 
     Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.

@@ -1,20 +1,25 @@
-"""Construction of the JobPlan and SubmitJob, including the locations of the splits."""
+"""Construction of a run's JobPlan, and of the SubmitJob that refers to it, including the locations of the splits.
+
+JobRequest, Division, Shuffling, Code ─► build_plan ─► JobPlan ─► build_job ─► BuiltJob
+"""
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import input_format, manifest_entry, output_format
+from jobrunner.formats.registry import manifest_entry
 from jobrunner.formats.textual.text import HadoopText, Lines, Text
-from jobrunner.ids import Hash, JobId, StageName
+from jobrunner.graph.stages import JobGraph
+from jobrunner.ids import Hash, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
+from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division, Split
 from jobrunner.protocol.client import (
     Edge,
@@ -25,10 +30,11 @@ from jobrunner.protocol.client import (
     StageSpec,
     SubmitJob,
     check_graph,
+    limit_note,
 )
 from jobrunner.protocol.locations import encode_locations
-from jobrunner.protocol.values import MAIN_OUTPUT, SplitRule, TaskKind
-from jobrunner.spec.job import JobSpec
+from jobrunner.protocol.secret_masking import mask_params
+from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, SplitRule, TaskKind
 from jobrunner.spec.plan_values import (
     DataHost,
     Extent,
@@ -39,12 +45,14 @@ from jobrunner.spec.plan_values import (
     OutputTarget,
     ShufflePlan,
 )
-from jobrunner.spec.settings import LimitsSection, Settings
+from jobrunner.spec.settings import InputSection, LimitsSection, Settings
 from jobrunner.storage.mounts import is_on_overlay
 
 if TYPE_CHECKING:
     from jobrunner.storage.blobs import Spools
 
+HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
+_IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUFFER_BYTES_MIN = 65_536
@@ -54,6 +62,22 @@ _NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side st
 _LABEL_CHARS_MAX = 500
 _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
 _HADOOP_CODECS = ("bz2", "deflate", "snappy")
+
+
+class Code(msgspec.Struct, frozen=True):
+    """Everything that ships with a run, besides its plan."""
+
+    bundle: bytes  # Compressed.
+    spools: "Spools | None" = None  # The large blobs: side files, items and the content of pipes.
+    seeds: tuple[int, ...] = ()  # For the global random number generators.
+
+
+class Shuffling(msgspec.Struct, frozen=True):
+    """The properties of a run's shuffles that depend on its cluster and its input."""
+
+    reducers: int  # Of each reduce stage that has no number of its own.
+    cuts: list[bytes] | None = None  # The encoded key ranges of the stage for which the submitter samples the input.
+    host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
 
 
 class BuiltJob(msgspec.Struct, frozen=True):
@@ -68,72 +92,406 @@ class BuiltJob(msgspec.Struct, frozen=True):
     spools: "Spools | None" = None
 
 
-def build_job(
-    spec: JobSpec,
-    division: Division,
+# --- the plan, for workers -------------------------------------------------------------------------------------------
+
+
+def build_plan(
+    request: JobRequest, settings: Settings, target: OutputTarget, division: Division, code: Code, shuffling: Shuffling
+) -> JobPlan:
+    """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
+    graph = request.graph
+    splits, split_counts, split_limits = _stage_splits(graph, division)
+    _check_task_counts(len(splits), division, shuffling.reducers, settings.limits.tasks_max)
+    sources = input_plans(graph, division.section)
+    formats = {**graph.outputs, **graph.named_outputs}
+    if target.format is not None:  # A table's format, with the layout that the committer has read.
+        formats[MAIN_OUTPUT] = target.format
+
+    regrouped = set[str]()
+    if settings.output.regroup_bytes:
+        regrouped = _regrouped_stages(graph, formats, shuffling.reducers)
+    specs = _stage_specs(graph, split_counts, shuffling.reducers, regrouped)
+    is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
+    stages = _stage_plans(graph, specs, settings, shuffling.cuts, is_in_memory=is_in_memory)
+    keeps_bad_records = sources[0].keeps_bad_records
+    if keeps_bad_records and sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
+        raise SpecError(
+            "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
+        )
+    stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
+    if graph.named_outputs or keeps_bad_records:
+        stages = _with_side_stages(graph, stages)
+
+    outputs = _output_plans(request, formats, target, settings.output.compression)
+    entries = tuple(manifest_entry(name, format) for name, format in formats.items())
+    large_blobs = {}
+    if code.spools:
+        large_blobs = {name: spool.hash for name, spool in code.spools.by_name.items()}
+    return JobPlan(
+        job=request.job_id,
+        name=request.name,
+        code=blob_hash(code.bundle),
+        params=dict(sorted(request.params.items())),
+        inputs=list(division.files),
+        input_paths=group_inputs(division.files, splits),
+        splits=splits,
+        split_limits=tuple(split_limits.items()),
+        stages=stages,
+        sources=tuple(sources),
+        brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
+        large_blobs=large_blobs,
+        seeds=code.seeds,
+        output=replace(outputs[MAIN_OUTPUT], formats=entries),
+        outputs=outputs if len(outputs) > 1 else {},
+        named_outputs=tuple(graph.named_outputs),
+        attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
+        output_settings=settings.output,
+        storage=settings.storage,
+    )
+
+
+def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
+    """Return the plan for reading each source."""
+    return [InputPlan(source.format, graph.on_error, **asdict(section)) for source in graph.sources]
+
+
+def _stage_splits(graph: JobGraph, division: Division) -> tuple[Splits, dict[str, int], dict[int, int]]:
+    """Return the job's splits, how many of them each stage with sources reads, and the record limits of splits."""
+    splits = list[Split]()
+    counts = dict[str, int]()
+    limits = dict[int, int]()
+    for stage in graph.stages:
+        if not stage.sources:
+            continue
+        first = len(splits)
+        for source in graph.source_indexes(stage):
+            splits += division.splits[source]
+            if division.last_records and division.splits[source]:
+                limits[len(splits) - 1] = division.last_records[source]
+        if len(splits) == first:  # With one empty split, a stage without input needs no special handling.
+            splits.append([])
+        counts[stage.name] = len(splits) - first
+    return Splits.pack(splits), counts, limits
+
+
+def _check_task_counts(maps: int, division: Division, reducers: int, tasks_max: int) -> None:
+    """Raise SpecError if a number of tasks exceeds the limit, and name the option or setting that caused it."""
+    if maps > tasks_max and division.wanted_tasks > tasks_max:
+        raise SpecError(f"mappers: found {maps} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
+    if maps > tasks_max:
+        raise SpecError(
+            f"input.split_bytes: found {division.section.split_bytes}, which makes {maps} map tasks, "
+            f"allowed: at most {tasks_max} tasks (limits.tasks_max)"
+        )
+    if reducers > tasks_max:
+        raise SpecError(f"reducers: found {reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
+
+
+def _output_plans(
+    request: JobRequest, formats: Mapping[str, OutputFormat], target: OutputTarget, compression: str
+) -> dict[str, OutputPlan]:
+    """Return the plan of each output. `compression` applies only to line-based formats."""
+    if compression != "none" and not any(format.is_text for format in formats.values()):
+        found = f"{compression} with {type(formats[MAIN_OUTPUT]).__name__}"
+        raise SpecError(f"output.compression: found {found}, allowed: only with line-based formats")
+    return {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
+
+
+def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
+    if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
+        allowed = "gzip or zstd, which programs that read tables understand"
+        raise SpecError(f"output.compression: found {compression} with {type(format).__name__}, allowed: {allowed}")
+    extension = format.extension
+    if format.is_text:
+        extension += _COMPRESSED[compression]
+    return OutputPlan(
+        target.url,
+        request.options["if_exists"],
+        format,
+        extension,
+        commit=target.commit,
+        can_create=target.can_create,
+        can_swap=target.can_swap,
+        can_withdraw=target.can_withdraw,
+        not_promised=target.not_promised,
+        limit=request.limit,
+        is_on_overlay=is_on_overlay(target.url),
+        is_printed=request.is_printed,
+    )
+
+
+def _regrouped_stages(graph: JobGraph, formats: Mapping[str, OutputFormat], reducers: int) -> set[str]:
+    """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
+
+    Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen the part of each row.
+    """
+    hashed = set[str]()
+    regrouped = set[str]()
+    for stage in graph.stages:
+        if stage.is_reduce:
+            is_hashed = not stage.has_partitioner and (stage.tasks or reducers) > 1
+        else:
+            is_hashed = not hashed.isdisjoint(stage.parents)
+        if is_hashed:
+            hashed.add(stage.name)
+            if stage.output and formats[stage.output].partitioning():
+                regrouped.add(stage.name)
+    return regrouped
+
+
+def _stage_specs(
+    graph: JobGraph, split_counts: Mapping[str, int], reducers: int, regrouped: Collection[str]
+) -> list[StageSpec]:
+    """Return the stages with their task counts, as the masters see them. Raise SpecError if the graph is invalid.
+
+    `split_counts` has the number of splits of each stage with sources. The `regrouped` stages are not final, and
+    need `_with_write_stages`.
+    """
+    specs: dict[str, StageSpec] = {}
+    splits = 0
+    for stage in graph.stages:
+        kind = TaskKind.MAP
+        edge_kind = EdgeKind.ONE_TO_ONE
+        first_split = 0
+        if stage.is_reduce:
+            kind = TaskKind.REDUCE
+            edge_kind = EdgeKind.SHUFFLE
+            tasks = stage.tasks or reducers
+        elif stage.parents:
+            tasks = specs[stage.parents[0]].tasks
+        else:
+            tasks = split_counts[stage.name]
+            first_split = splits
+            splits += tasks
+        edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
+        edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
+        specs[stage.name] = StageSpec(
+            name=StageName(stage.name),
+            kind=kind,
+            tasks=tasks,
+            final=bool(stage.output),
+            edges=tuple(edges),
+            first_split=first_split,
+            output=stage.output or MAIN_OUTPUT,
+            is_foldable=stage.has_builtin_reducer and len(stage.parents) == 1,
+        )
+    check_graph(list(specs.values()))
+    for name in regrouped:
+        specs[name] = replace(specs[name], final=False)
+    return list(specs.values())
+
+
+def _stage_plans(
+    graph: JobGraph, specs: list[StageSpec], settings: Settings, cuts: list[bytes] | None, *, is_in_memory: bool
+) -> list[StagePlan]:
+    """Add to each stage what workers need to run it."""
+    shuffles: dict[str, ShufflePlan] = {}
+    for stage, spec in zip(graph.stages, specs, strict=True):
+        if spec.tasks > settings.limits.tasks_max:
+            allowed = f"at most {settings.limits.tasks_max} (limits.tasks_max)"
+            raise SpecError(f"stage {stage.name}: found {spec.tasks} tasks, allowed: {allowed}")
+        if stage.is_reduce:
+            partitions = spec.tasks
+        elif spec.final:
+            partitions = 0
+        else:
+            partitions = 1
+        shuffles[stage.name] = plan_shuffle(
+            settings,
+            reducers=partitions,
+            hash_version=HASH_VERSION,
+            sort_values=stage.sort_values,
+            cuts=cuts if stage.samples_input else None,
+            is_in_memory=is_in_memory,
+        )
+        if stage.is_reduce:  # Its parents partition their output for it.
+            shuffles |= dict.fromkeys(stage.parents, shuffles[stage.name])
+    plans = []
+    parts = Counter[str]()
+    for spec in specs:
+        first_partition = 0
+        first_part = 0
+        if spec.final:
+            first_partition = parts.total()
+            first_part = parts[spec.output]
+            parts[spec.output] += spec.tasks
+        shuffle = shuffles[spec.name]
+        plans.append(StagePlan(**asdict(spec), shuffle=shuffle, first_partition=first_partition, first_part=first_part))
+    return plans
+
+
+def _with_write_stages(stages: list[StagePlan], regrouped: Container[str], regroup_bytes: int) -> list[StagePlan]:
+    """Append a final stage for each regrouped stage, to write its rows."""
+    result = list(stages)
+    for position, stage in enumerate(stages):
+        if stage.name in regrouped:
+            result[position] = replace(stage, regroup_bytes=regroup_bytes)
+            result.append(_side_stage(result, position, "write", stage.tasks, stage.output))
+    return result
+
+
+def _with_side_stages(graph: JobGraph, stages: list[StagePlan]) -> list[StagePlan]:
+    """Append a final stage for each stage that writes block files, to write the rows of its named outputs.
+
+    Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
+    """
+    result = list(stages)
+    output = next(iter(graph.named_outputs), MAIN_OUTPUT)
+    for position, stage in enumerate(graph.stages):
+        plan = stages[position]
+        if plan.has_results or stage.has_builtin_reducer:
+            continue
+        tasks = 1  # Enough for bad records, whose number is limited.
+        if graph.named_outputs and not stage.is_reduce:
+            tasks = plan.shuffle.reducers
+        result[position] = replace(plan, side_partitions=tasks)
+        result.append(_side_stage(result, position, "named", tasks, output))
+    return result
+
+
+def _side_stage(stages: Sequence[StagePlan], position: int, suffix: str, tasks: int, output: str) -> StagePlan:
+    """Return a stage to follow all `stages`, which writes the rows that the one at `position` has stored."""
+    parent = stages[position]
+    prefix = str(parent.name)
+    if len(prefix) > _NAME_CHARS_MAX:
+        prefix = str(position)
+    return StagePlan(
+        name=StageName(f"{prefix}.{suffix}"),
+        kind=TaskKind.REDUCE,
+        tasks=tasks,
+        final=True,
+        edges=(Edge(parent.name, EdgeKind.SHUFFLE),),
+        output=output,
+        is_side=True,
+        first_partition=sum(stage.tasks for stage in stages if stage.final),
+        shuffle=replace(parent.shuffle, reducers=tasks, sort_values=False, cuts=None),
+    )
+
+
+def plan_shuffle(
     settings: Settings,
     *,
-    code: bytes,
-    target: OutputTarget,
+    reducers: int,
     hash_version: int,
-    submitted_ms: int,
-    user: str,
+    sort_values: bool = False,
     cuts: list[bytes] | None = None,
-    slots: int = 0,
-    shown_params: dict[str, str] | None = None,
-    command: str = "",
-    shown_sources: tuple[str, ...] = (),
-    brings_files: bool = False,
-    seeds: tuple[int, ...] = (),
-    spools: "Spools | None" = None,
-    revise: Callable[[JobPlan], JobPlan] = lambda plan: plan,
-) -> BuiltJob:
-    """Build the plan, the blobs and the command that submits the job.
+    is_in_memory: bool = False,
+) -> ShufflePlan:
+    """Plan one shuffle. `cuts` are the encoded range boundaries, or None for hash partitioning.
 
-    `code` is the compressed code bundle. `cuts` are the encoded boundary keys for range partitioning, or None for hash
-    partitioning. `slots` is the cluster's slot count, or 0 if unknown.
-    `shown_params`, `shown_sources` and `command` appear in `status` and must have secrets redacted.
-    `revise` may change the plan before it is encoded.
-
-    Raise SpecError if the job exceeds a limit on its size or on its tasks.
+    If the shuffle `is_in_memory`, its rows reach neither a disk nor a network, so compressing them would not pay off.
     """
-    plan = build_plan(
-        spec,
-        division,
-        settings,
-        code=blob_hash(code),
-        target=target,
-        hash_version=hash_version,
-        cuts=cuts,
-        brings_files=brings_files,
-    )
-    plan = revise(msgspec.structs.replace(_with_blobs(plan, spools), seeds=seeds))
+    shuffle = settings.shuffle
+    compression = shuffle.compression
+    if compression == "auto":
+        compression = "none" if is_in_memory else "lz4"
+    resolved: dict[str, Any] = asdict(shuffle) | {
+        "buffer_bytes_max": _fitting(shuffle.buffer_bytes_max, settings.attempt.memory_bytes),
+        "fetch_bytes_max": _fitting(shuffle.fetch_bytes_max, settings.attempt.memory_bytes),
+        "compression": compression,
+    }
+    return ShufflePlan(reducers=reducers, hash_version=hash_version, sort_values=sort_values, cuts=cuts, **resolved)
+
+
+def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
+    """Cap a buffer size to fit in an attempt's memory. `attempt_bytes` is 0 if the job sets no limit.
+
+    The planner fixes this for all attempts, because the buffer size determines which rows are combined and every
+    attempt of a map must write the same rows.
+    """
+    if not attempt_bytes:
+        return buffer_bytes
+    return min(buffer_bytes, max(_BUFFER_BYTES_MIN, (attempt_bytes - _PROCESS_BYTES) // _BUFFERS))
+
+
+def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
+    """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
+    stages = dict[str, StagePlan]()
+    parts = Counter[str]()
+    splits_before = 0
+    for stage in plan.stages:
+        tasks = stage.tasks
+        first_split = 0
+        if stage.reads_splits:
+            tasks = len(splits[stage.name])
+            first_split = splits_before
+            splits_before += tasks
+        elif stage.one_to_one:
+            tasks = stages[stage.one_to_one[0]].tasks
+        first_partition = 0
+        first_part = 0
+        if stage.final:
+            first_partition = parts.total()
+            if not stage.is_side:
+                first_part = parts[stage.output]
+            parts[stage.output] += tasks
+        stages[stage.name] = replace(
+            stage, tasks=tasks, first_split=first_split, first_partition=first_partition, first_part=first_part
+        )
+    packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
+    paths = group_inputs(files, packed)
+    return replace(plan, inputs=files, splits=packed, stages=list(stages.values()), input_paths=paths)
+
+
+# --- the command, for masters ----------------------------------------------------------------------------------------
+
+
+def build_job(
+    request: JobRequest,
+    settings: Settings,
+    plan: JobPlan,
+    code: Code,
+    *,
+    slots: int,
+    shown_sources: tuple[str, ...],
+    submitted_ms: int,
+) -> BuiltJob:
+    """Encode a plan, and build the command that submits it. Raise SpecError if the job is too large.
+
+    `slots` is the cluster's slot count, or 0 if unknown. `shown_sources` appear in `status`, so they have no secrets.
+    """
+    options = request.options
     plan_blob = encode_plan(plan)
-    foldable = max((stage.tasks for stage in plan.stages if stage.is_foldable), default=0)
+    not_promised = tuple(plan.output.not_promised)
+    if request.limit:
+        not_promised += (limit_note(request.limit),)
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
-        output=target.url,
+        output=plan.output.url,
         plan=blob_hash(plan_blob),
         code=plan.code,
         stages=[stage.spec for stage in plan.stages],
         failures_max=settings.attempt.failures_max,
         submitted_ms=submitted_ms,
-        user=user,
-        not_promised=tuple(plan.output.not_promised),
-        split=_split_rule(settings, foldable, slots) if foldable else None,
+        user=request.user,
+        not_promised=not_promised,
+        split=_split_rule(settings, plan, slots),
         bad_records_max=plan.input.bad_records_max if plan.input.skips_bad_records else 0,
-        params=shown_params or {},
-        command=command,
+        params=mask_params({name: str(value) for name, value in request.params.items()}),
+        command=request.command,
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
         lock_service=settings.output.external_lock,
         rules=_host_rules(plan, settings),
-        large_blobs=_large_blobs(plan_blob, code, spools, settings.limits),
+        large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
         keeps=_keeps(plan),
-        labels={StageName(node.name): _shortened(node.label) for node in spec.stages},
+        labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
+        queue=options["queue"] or DEFAULT_QUEUE,
+        priority=Priority(options["priority"]),
+        slots_max=options["slots_max"] or 0,
+        resources=replace(request.graph.resources, memory_bytes=settings.attempt.memory_bytes),
     )
-    return BuiltJob(plan, {plan.code: code, submit.plan: plan_blob}, submit, spools)
+    return BuiltJob(
+        plan=plan, blobs={plan.code: code.bundle, submit.plan: plan_blob}, submit=submit, spools=code.spools
+    )
+
+
+def may_split_partitions(graph: JobGraph, division: Division) -> bool:
+    """Return whether a skewed partition could be split. Only then does `build_job` use the slot count."""
+    is_one_range = len(division.files) == 1 and sum(map(len, division.splits)) <= 1
+    has_one_map = is_one_range and division.bytes <= division.section.split_bytes
+    return not has_one_map and any(stage.has_builtin_reducer for stage in graph.stages)
 
 
 def _keeps(plan: JobPlan) -> Keeping | None:
@@ -142,32 +500,6 @@ def _keeps(plan: JobPlan) -> Keeping | None:
     if plan.resume is not None and plan.resume.bytes_max:
         return Keeping.WORKERS
     return None
-
-
-def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
-    """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
-    stages = dict[str, StagePlan]()
-    parts = Counter[str]()
-    first_split = 0
-    for stage in plan.stages:
-        if stage.one_to_one:
-            tasks = stages[stage.one_to_one[0]].tasks
-        else:
-            tasks = stage.tasks
-        if stage.reads_splits:
-            tasks = len(splits[stage.name])
-        first_part = 0
-        if stage.final and not stage.is_side:
-            first_part = parts[stage.output]
-        stages[stage.name] = msgspec.structs.replace(
-            stage, tasks=tasks, first_split=first_split * stage.reads_splits,
-            first_partition=parts.total() * stage.final, first_part=first_part,
-        )  # fmt: skip
-        first_split += tasks * stage.reads_splits
-        parts[stage.output] += tasks * stage.final
-    packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
-    paths = group_inputs(files, packed)
-    return msgspec.structs.replace(plan, inputs=files, splits=packed, stages=list(stages.values()), input_paths=paths)
 
 
 def _shortened(label: str) -> str:
@@ -190,275 +522,15 @@ def _speculative_max(settings: Settings, tasks: int) -> int:
     return max(_SPECULATIVE_MIN, tasks * percent // 100)
 
 
-def build_plan(
-    spec: JobSpec,
-    division: Division,
-    settings: Settings,
-    *,
-    code: Hash,
-    target: OutputTarget,
-    hash_version: int,
-    cuts: list[bytes] | None = None,
-    brings_files: bool = False,
-) -> JobPlan:
-    """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
-    files = division.files
-    compression = settings.output.compression
-    splits, split_counts, split_limits = _stage_splits(spec, division)
-    tasks_max = settings.limits.tasks_max
-    if len(splits) > tasks_max and division.wanted_tasks > tasks_max:
-        raise SpecError(f"mappers: found {len(splits)} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
-    if len(splits) > tasks_max:
-        raise SpecError(
-            f"input.split_bytes: found {settings.input.split_bytes}, which makes {len(splits)} map tasks, "
-            f"allowed: at most {tasks_max} tasks (limits.tasks_max)"
-        )
-    if spec.reducers > tasks_max:
-        raise SpecError(f"reducers: found {spec.reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
-    sources = input_plans(spec, settings)
-    if settings.output.regroup_bytes:
-        regrouped = _regrouped_stages(spec)
-    else:
-        regrouped = set()
-    stages = _stage_plans(spec, build_stages(spec, split_counts, regrouped), settings, hash_version, cuts)
-    keeps_bad_records = sources[0].keeps_bad_records
-    if keeps_bad_records and sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
-        raise SpecError(
-            "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
-        )
-    stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
-    if spec.named_outputs or keeps_bad_records:
-        stages = _with_side_stages(spec, stages)
-    formats = {one.output: output_format(one.output_format or spec.output_format) for one in spec.stages if one.output}
-    formats |= spec.named_outputs
-    if compression != "none" and not any(format.is_text for format in formats.values()):
-        found = f"{compression} with {type(formats[MAIN_OUTPUT]).__name__}"
-        raise SpecError(f"output.compression: found {found}, allowed: only with line-based formats")
-    outputs = {name: _output(spec, format, target, compression) for name, format in formats.items()}
-    entries = tuple(manifest_entry(name, format) for name, format in formats.items())
-    return JobPlan(
-        job=JobId(spec.job),
-        name=spec.name,
-        code=code,
-        params=dict(sorted(spec.params.items())),
-        inputs=list(files),
-        input_paths=group_inputs(files, splits),
-        splits=splits,
-        split_limits=tuple(split_limits.items()),
-        stages=stages,
-        sources=tuple(sources),
-        brings_files=brings_files,
-        output=msgspec.structs.replace(outputs[MAIN_OUTPUT], formats=entries),
-        outputs=outputs if len(outputs) > 1 else {},
-        named_outputs=tuple(spec.named_outputs),
-        attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
-        output_settings=settings.output,
-        storage=settings.storage,
-    )
-
-
-def _stage_splits(spec: JobSpec, division: Division) -> tuple[Splits, dict[str, int], dict[int, int]]:
-    """Return the job's splits, how many of them each stage without parents reads, and the record limits of splits."""
-    roots = [node for node in spec.stages if not node.parents]
-    ends = [*(node.first_source for node in roots[1:]), len(spec.sources)]
-    splits = list[Split]()
-    counts = dict[str, int]()
-    limits = dict[int, int]()
-    for node, end in zip(roots, ends, strict=True):
-        first = len(splits)
-        for source in range(node.first_source, end):
-            splits += division.splits[source]
-            if division.last_records and division.splits[source]:
-                limits[len(splits) - 1] = division.last_records[source]
-        if len(splits) == first:  # With one empty split, a stage without input needs no special handling.
-            splits.append([])
-        counts[node.name] = len(splits) - first
-    return Splits.pack(splits), counts, limits
-
-
-def _output(spec: JobSpec, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
-    """Build the output plan. `compression` applies only to line-based formats."""
-    if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
-        allowed = "gzip or zstd, which programs that read tables understand"
-        raise SpecError(f"output.compression: found {compression} with {type(format).__name__}, allowed: {allowed}")
-    extension = format.extension + (_COMPRESSED[compression] if format.is_text else "")
-    return OutputPlan(
-        target.url,
-        spec.if_exists,
-        format,
-        extension,
-        commit=target.commit,
-        can_create=target.can_create,
-        can_swap=target.can_swap,
-        can_withdraw=target.can_withdraw,
-        not_promised=target.not_promised,
-        limit=spec.limit,
-        is_on_overlay=is_on_overlay(target.url),
-        is_printed=spec.is_printed,
-    )
-
-
-def input_plans(spec: JobSpec, settings: Settings) -> list[InputPlan]:
-    """Return the plan for reading each input."""
-    return [InputPlan(input_format(source.format), spec.on_error, **asdict(settings.input)) for source in spec.sources]
-
-
-def _regrouped_stages(spec: JobSpec) -> set[str]:
-    """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
-
-    Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen the part of each row.
-    """
-    hashed = set[str]()
-    for node in spec.stages:
-        if node.is_reduce:
-            is_hashed = not node.has_partitioner and (node.tasks or spec.reducers) > 1
-        else:
-            is_hashed = not hashed.isdisjoint(node.parents)
-        hashed.update([node.name] if is_hashed else ())
-    last = (node for node in spec.stages if node.output and node.name in hashed)
-    return {node.name for node in last if output_format(node.output_format or spec.output_format).partitioning()}
-
-
-def build_stages(spec: JobSpec, split_counts: Mapping[str, int], regrouped: Collection[str] = ()) -> list[StageSpec]:
-    """Return the stage graph with its task counts. Raise SpecError if it is invalid.
-
-    `split_counts` has the number of splits of each stage without parents. The `regrouped` stages are not final, and
-    need `_with_write_stages`.
-    """
-    stages: dict[str, StageSpec] = {}
-    splits = 0
-    for node in spec.stages:
-        if node.is_reduce:
-            kind = TaskKind.REDUCE
-            edge_kind = EdgeKind.SHUFFLE
-            tasks = node.tasks or spec.reducers
-        else:
-            if node.parents:
-                tasks = stages[node.parents[0]].tasks
-            else:
-                tasks = split_counts[node.name]
-            kind = TaskKind.MAP
-            edge_kind = EdgeKind.ONE_TO_ONE
-        edges = [Edge(StageName(parent), edge_kind) for parent in node.parents]
-        edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in node.broadcasts]
-        stages[node.name] = StageSpec(
-            StageName(node.name), kind, tasks, final=bool(node.output), edges=tuple(edges),
-            first_split=0 if node.parents else splits, output=node.output or MAIN_OUTPUT,
-            is_foldable=node.has_builtin_reducer and len(node.parents) == 1,
-        )  # fmt: skip
-        splits += 0 if node.parents else tasks
-    graph = list(stages.values())
-    check_graph(graph)
-    return [msgspec.structs.replace(one, final=one.final and one.name not in regrouped) for one in graph]
-
-
-def _stage_plans(
-    spec: JobSpec, stages: list[StageSpec], settings: Settings, hash_version: int, cuts: list[bytes] | None
-) -> list[StagePlan]:
-    """Add to each stage what workers need to run it. `cuts` apply to the shuffle of the first step."""
-    shuffles: dict[str, ShufflePlan] = {}
-    for node, stage in zip(spec.stages, stages, strict=True):
-        if stage.tasks > settings.limits.tasks_max:
-            allowed = f"at most {settings.limits.tasks_max} (limits.tasks_max)"
-            raise SpecError(f"stage {stage.name}: found {stage.tasks} tasks, allowed: {allowed}")
-        shuffle = plan_shuffle(
-            settings,
-            reducers=stage.tasks if node.is_reduce else int(not stage.final),
-            hash_version=hash_version,
-            sort_values=node.sort_values,
-            cuts=cuts if node.is_reduce and node.step == 0 else None,
-        )
-        shuffles |= dict.fromkeys((node.name, *node.parents) if node.is_reduce else (node.name,), shuffle)
-    plans = []
-    parts = Counter[str]()
-    for node, stage in zip(spec.stages, stages, strict=True):
-        if stage.final:
-            first_partition, first_part = (parts.total(), parts[stage.output])
-        else:
-            first_partition, first_part = (0, 0)
-        plans.append(
-            StagePlan(*msgspec.structs.astuple(stage), step=node.step, shuffle=shuffles[node.name],
-                      first_partition=first_partition, first_part=first_part)
-        )  # fmt: skip
-        parts[stage.output] += stage.tasks if stage.final else 0
-    return plans
-
-
-def _with_write_stages(stages: list[StagePlan], regrouped: Container[str], regroup_bytes: int) -> list[StagePlan]:
-    """Append a final stage for each regrouped stage, to write its rows."""
-    result = list(stages)
-    for position, stage in enumerate(stages):
-        if stage.name in regrouped:
-            result[position] = msgspec.structs.replace(stage, regroup_bytes=regroup_bytes)
-            result.append(_side_stage(result, position, "write", stage.tasks, stage.output))
-    return result
-
-
-def _with_side_stages(spec: JobSpec, stages: list[StagePlan]) -> list[StagePlan]:
-    """Append a final stage for each stage that writes block files, to write the rows of its named outputs.
-
-    Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
-    """
-    result = list(stages)
-    for position, (node, stage) in enumerate(zip(spec.stages, stages, strict=False)):
-        if stage.has_results or node.has_builtin_reducer:
-            continue
-        tasks = 1  # Enough for bad records, whose number is limited.
-        if spec.named_outputs and not node.is_reduce:
-            tasks = stage.shuffle.reducers
-        result[position] = msgspec.structs.replace(stage, side_partitions=tasks)
-        result.append(_side_stage(result, position, "named", tasks, next(iter(spec.named_outputs), MAIN_OUTPUT)))
-    return result
-
-
-def _side_stage(stages: Sequence[StagePlan], position: int, suffix: str, tasks: int, output: str) -> StagePlan:
-    """Return a stage to follow all `stages`, which writes the rows that the one at `position` has stored."""
-    parent = stages[position]
-    name = f"{parent.name if len(parent.name) <= _NAME_CHARS_MAX else position}.{suffix}"
-    return StagePlan(
-        StageName(name), TaskKind.REDUCE, tasks, final=True, edges=(Edge(parent.name, EdgeKind.SHUFFLE),),
-        output=output, step=parent.step, first_partition=sum(one.tasks for one in stages if one.final), is_side=True,
-        shuffle=msgspec.structs.replace(parent.shuffle, reducers=tasks, sort_values=False, cuts=None),
-    )  # fmt: skip
-
-
-def plan_shuffle(
-    settings: Settings,
-    *,
-    reducers: int,
-    hash_version: int,
-    sort_values: bool = False,
-    cuts: list[bytes] | None = None,
-) -> ShufflePlan:
-    """Plan the shuffle of one step. `cuts` are the encoded range boundaries, or None for hash partitioning."""
-    shuffle = settings.shuffle
-    resolved: dict[str, Any] = asdict(shuffle) | {
-        "buffer_bytes_max": _fitting(shuffle.buffer_bytes_max, settings.attempt.memory_bytes),
-        "fetch_bytes_max": _fitting(shuffle.fetch_bytes_max, settings.attempt.memory_bytes),
-        "compression": "lz4" if shuffle.compression == "auto" else shuffle.compression,
-    }
-    return ShufflePlan(reducers=reducers, hash_version=hash_version, sort_values=sort_values, cuts=cuts, **resolved)
-
-
-def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
-    """Cap a buffer size to fit in an attempt's memory. `attempt_bytes` is 0 if the job sets no limit.
-
-    The planner fixes this for all attempts, because the buffer size determines which rows are combined and every
-    attempt of a map must write the same rows.
-    """
-    if not attempt_bytes:
-        return buffer_bytes
-    return min(buffer_bytes, max(_BUFFER_BYTES_MIN, (attempt_bytes - _PROCESS_BYTES) // _BUFFERS))
-
-
-def _split_rule(settings: Settings, reducers: int, slots: int) -> SplitRule | None:
+def _split_rule(settings: Settings, plan: JobPlan, slots: int) -> SplitRule | None:
     """Return the rule for splitting skewed partitions, or None to disable splitting.
 
     Splitting costs an extra pass over the partition, so it pays off only if one slot would still be reducing it after
     the other slots have finished. There is no benefit in having more parts than slots.
     """
     shuffle = settings.shuffle
-    if not shuffle.split_factor or slots == 1:
+    reducers = max((stage.tasks for stage in plan.stages if stage.is_foldable), default=0)
+    if not reducers or not shuffle.split_factor or slots == 1:
         return None
     if not slots:
         return SplitRule(shuffle.split_factor, shuffle.split_bytes_min, shuffle.split_parts_max)
@@ -471,14 +543,6 @@ def logged_bytes_max(limits: LimitsSection) -> int:
     return limits.job_bytes_max // _LOGGED_SHARE
 
 
-def _with_blobs(plan: JobPlan, spools: "Spools | None") -> JobPlan:
-    if spools:
-        blobs = {name: spool.hash for name, spool in spools.by_name.items()}
-    else:
-        blobs = {}
-    return msgspec.structs.replace(plan, large_blobs=blobs, brings_files=plan.brings_files or bool(blobs))
-
-
 def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:
     """Return the blobs that bypass the log. Raise SpecError if the job is too large."""
     if len(code) > limits.job_bytes_max:
@@ -487,10 +551,9 @@ def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: Limi
             "for large values in the functions' globals or closures, and ship them with files= instead; or raise the "
             "limit (--set limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
         )
+    sizes = {}
     if spools:
         sizes = {spool.hash: spool.size for spool in spools.by_name.values()}
-    else:
-        sizes = {}
     if len(plan) > min(logged_bytes_max(limits), limits.job_bytes_max - len(code)):
         if spools:
             spools.check_room("input", len(plan))
@@ -498,7 +561,7 @@ def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: Limi
     return tuple(LargeBlob(*blob) for blob in sizes.items())
 
 
-# The preferred hosts of each input split are derived from the hosts of its files' extents.
+# --- the preferred hosts of each split, which are those of its files' extents ----------------------------------------
 
 Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
 _TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worker beats data locality.
@@ -535,9 +598,12 @@ def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> Buil
     blobs = dict(built.blobs)
     submit = built.submit
     for position, stage in enumerate(submit.stages):
-        splits = range(stage.first_split, stage.first_split + stage.tasks) if stage.reads_splits and extents else ()
+        if not (stage.reads_splits and extents):
+            continue
+        splits = range(stage.first_split, stage.first_split + stage.tasks)
         blob = encode_locations(hosts_of_split(built.plan.splits[split], extents) for split in splits)
         if 0 < len(blob) <= bytes_max:
             name = blob_hash(blob)
-            blobs[name], submit = blob, submit.located(name, position)
-    return msgspec.structs.replace(built, blobs=blobs, submit=submit)
+            blobs[name] = blob
+            submit = submit.located(name, position)
+    return replace(built, blobs=blobs, submit=submit)

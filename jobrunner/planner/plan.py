@@ -125,7 +125,6 @@ class AttemptPlan(AttemptSection, frozen=True):
 class StagePlan(StageSpec, frozen=True, kw_only=True):
     """A stage as workers see it: its place in the graph, and how to run its tasks."""
 
-    step: int  # Index of its functions in the code bundle.
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
     first_partition: int = 0  # Of a final stage: the number of tasks in all earlier final stages.
     first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.

@@ -85,6 +85,11 @@ class Division(msgspec.Struct, frozen=True, kw_only=True):
     has_whole_files: bool = False  # Some file cannot be cut.
     last_records: Sequence[int] = ()  # In a trial, the records to read from the last split of each input.
 
+    @property
+    def bytes(self) -> int:
+        """The size of the input. A file of unknown size counts as -1."""
+        return sum(file.bytes for file in self.files)
+
 
 class FileProbe(Protocol):
     """The questions that only a file's content can answer."""

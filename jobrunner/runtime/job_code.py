@@ -15,7 +15,8 @@ import msgspec
 from jobrunner.formats.registry import load_format, require_extras
 from jobrunner.functions.decorators import is_batch
 from jobrunner.functions.random_numbers import seed_task
-from jobrunner.planner.plan import JobPlan, decode_plan
+from jobrunner.graph.stages import StageFunctions
+from jobrunner.planner.plan import JobPlan, StagePlan, decode_plan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.resume.task import opened_files
@@ -25,7 +26,7 @@ from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
 from jobrunner.runtime.user_code import coroutines_awaited
-from jobrunner.shipping.bundle import Bundle, StepCode, open_code
+from jobrunner.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.shipping.loading.importing import import_warnings, importing, serve_modules
 from jobrunner.shipping.loading.process_reuse import may_leave_state
 from jobrunner.shuffle.timing import stopwatch
@@ -44,7 +45,7 @@ class StageCode(msgspec.Struct, frozen=True):
     """
 
     plan: JobPlan
-    step: StepCode
+    functions: StageFunctions
     stateful: bool = False
     reuse_processes: bool = False
 
@@ -74,11 +75,11 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapDone | OutputDone:
         done: MapDone | OutputDone
         if run.start.kind is TaskKind.MERGE:
-            done = run_merge(run, self.plan, self.step, progress, on_fetched)
+            done = run_merge(run, self.plan, self.functions, progress, on_fetched)
         else:
             run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
             with coroutines_awaited():
-                done = run_task(run, self.plan, self.step, progress, on_fetched, storage=storage)
+                done = run_task(run, self.plan, self.functions, progress, on_fetched, storage=storage)
         notes = msgspec.structs.replace(
             done.notes,
             phase_us=stopwatch.spent_us(),
@@ -93,24 +94,28 @@ class JobCode(msgspec.Struct, frozen=True):
 
     plan: JobPlan
     plan_file: str
-    steps: list[StepCode]
+    functions: JobFunctions
     stateful: range = range(0)
     open_files: int = 0  # Number of files that the import left open.
     reuse_processes: bool = False
 
     def for_job(self, plan_file: str) -> "JobCode":
         """Return a copy with the plan of another job that uses the same code."""
-        return JobCode(load_plan(plan_file), plan_file, self.steps, self.stateful, reuse_processes=self.reuse_processes)
+        return JobCode(
+            load_plan(plan_file), plan_file, self.functions, self.stateful, reuse_processes=self.reuse_processes
+        )
 
     def plan_with_formats(self) -> JobPlan:
         """Return the plan with format objects in place of their descriptions. Raises SpecError."""
-        shipped = self.steps[0].formats
+        shipped = self.functions.formats
         return self.plan.with_formats(lambda key, format: shipped[key] if key in shipped else load_format(format))
 
     def by_stage(self) -> dict[str, StageCode]:
         plan = self.plan_with_formats()
         return {
-            stage.name: StageCode(plan, self.steps[stage.step], position in self.stateful, self.reuse_processes)
+            stage.name: StageCode(
+                plan, _functions_of(stage, self.functions), position in self.stateful, self.reuse_processes
+            )
             for position, stage in enumerate(self.plan.stages)
         }
 
@@ -140,7 +145,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     len(plan.splits)  # Decode the splits once, before slots are forked.
     files = portable.open_files()
     directory = os.getcwd() if bundle.files else ""
-    steps = _import_steps(bundle, worker_directory)
+    functions = _import_functions(bundle, worker_directory)
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
     if plan.resume is not None:
@@ -148,11 +153,11 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if bundle.reuse_processes:
         stateful = range(0)
     else:
-        stateful = _stateful_stages(plan, steps)
+        stateful = _stateful_stages(plan, functions)
     code = JobCode(
         plan=plan,
         plan_file=plan_file,
-        steps=steps,
+        functions=functions,
         stateful=stateful,
         open_files=len(portable.open_files() - files),
         reuse_processes=bundle.reuse_processes,
@@ -163,18 +168,18 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     for format in (*(source.format for source in plan.sources), *outputs):
         for module in format.preload:
             importlib.import_module(module)
-    if any(is_batch(function) for step in code.steps for function in (step.map, *step.maps)):
+    if any(is_batch(function) for stage in functions.stages.values() for function in (stage.map, *stage.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
 
 
-def _import_steps(bundle: Bundle, worker_directory: str) -> list[StepCode]:
+def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
     """Import the job's modules, and note the files that they read. Later jobs with the same code may share them."""
     is_inherited = any(module.name in sys.modules for module in bundle.modules)
     with importing(), opened_files.observer.observing(worker_directory):
-        steps = bundle.load()
+        functions = bundle.load()
     opened_files.observer.end_import(doubt=_INHERITED if is_inherited else "")
-    return steps
+    return functions
 
 
 def load_plan(plan_file: str) -> JobPlan:
@@ -185,14 +190,20 @@ def load_plan(plan_file: str) -> JobPlan:
     return plan
 
 
-def _stateful_stages(plan: JobPlan, steps: list[StepCode]) -> range:
+def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
+    if stage.is_side:  # The planner has added it, and it runs no function.
+        return StageFunctions()
+    return functions.stages[stage.name]
+
+
+def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
     """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
-    if steps[0].formats:  # A custom format is an object with attributes, and any stage may read or write with it.
+    if functions.formats:  # A custom format is an object with attributes, and any stage may read or write with it.
         return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
-        step = steps[stage.step]
+        own = _functions_of(stage, functions)
         is_map = stage.kind is TaskKind.MAP
-        if may_leave_state((step.map, *step.maps, step.combine, step.partition) if is_map else (step.reduce,)):
+        if may_leave_state((own.map, *own.maps, own.combine, own.partition) if is_map else (own.reduce,)):
             return range(position, len(plan.stages))
     return range(0)
 

@@ -26,6 +26,7 @@ from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, combiner_of, items_of, prepare_map
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.values import BAD_RECORDS
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -42,7 +43,6 @@ from jobrunner.runtime.user_code import (
     original_error,
     summary,
 )
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.shuffle.files.blocks import block_file
 from jobrunner.shuffle.kernels.groups import Groups, read_once
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
@@ -59,7 +59,7 @@ _BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
 def run_map(
     run: ipc.ExecuteAttempt,
     plan: JobPlan,
-    code: StepCode,
+    code: StageFunctions,
     progress: Callable[[], None],
     on_fetched: Callable[[], None],
     *,
@@ -108,7 +108,12 @@ def _open_input(
 
 
 def _map_to_blocks(
-    run: ipc.ExecuteAttempt, plan: JobPlan, shuffle: ShufflePlan, code: StepCode, mapper: "MapRunner", input_digest: int
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    shuffle: ShufflePlan,
+    code: StageFunctions,
+    mapper: "MapRunner",
+    input_digest: int,
 ) -> MapDone:
     attempt = run.start.attempt
     token = run.start.token

@@ -20,6 +20,7 @@ from jobrunner.functions.decorators import takes_task
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
 from jobrunner.functions.user_function import BadPair, function_name
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -27,7 +28,6 @@ from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
 from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import Run
@@ -66,7 +66,7 @@ def _write_side_partition(
 def run_reduce(
     run: ipc.ExecuteAttempt,
     plan: JobPlan,
-    code: StepCode,
+    code: StageFunctions,
     progress: Callable[[], None],
     on_fetched: Callable[[], None],
     *,
@@ -97,7 +97,11 @@ def run_reduce(
 
 
 def run_merge(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, progress: Callable[[], None], on_fetched: Callable[[], None]
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    progress: Callable[[], None],
+    on_fetched: Callable[[], None],
 ) -> MapDone:
     """Merge the rows of a split partition from a range of maps into one block file.
 
@@ -160,7 +164,7 @@ class _RowCounter:
 
 
 def _reduce_to_output(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, storage: TaskStorage
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, task: Task, fetched: FetchedRuns, storage: TaskStorage
 ) -> OutputDone | MapDone:
     limits = _limits(plan, run)
     scratch = Path(run.scratch)
@@ -182,7 +186,7 @@ def _reduce_to_output(
 
 
 def _reduce_to_block(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StepCode, task: Task, fetched: FetchedRuns, scratch: Path
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, task: Task, fetched: FetchedRuns, scratch: Path
 ) -> MapDone:
     """Write the output for the next step: a block file with one partition, ordered by key."""
     attempt = run.start.attempt

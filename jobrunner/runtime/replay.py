@@ -55,7 +55,7 @@ class Replay(msgspec.Struct):
         """
         output = msgspec.structs.replace(plan.output, url=str(self.home / "output"), commit="directory")
         plan = msgspec.structs.replace(plan, output=output)
-        code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).steps)
+        code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).functions)
         if stage.final:
             committer = committer_for(plan)
             committer.write_sentinel()

@@ -11,34 +11,23 @@ import zlib
 from collections import ChainMap
 from collections.abc import Callable
 from types import CodeType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import cloudpickle
 import msgspec
 
-from jobrunner.functions.rate_limit import CallLimits
+if TYPE_CHECKING:
+    from jobrunner.graph.stages import StageFunctions
 
 MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
 _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
 
 
-class StepCode(msgspec.Struct, frozen=True):
-    """The functions of one step. A built-in reducer is stored as is."""
+class JobFunctions(msgspec.Struct, frozen=True):
+    """The part of a stage graph that is pickled for the workers. The plan has the rest."""
 
-    map: Any
-    reduce: Any = None
-    combine: Any = None
-    partition: Callable[..., int] | None = None
-    maps: tuple[Any, ...] = ()  # One per input, if inputs have different map functions. Overrides `map`.
-    # Of the first step: the job's formats that are not built in, by input index or output name.
-    formats: dict[int | str, Any] = {}
-    limits: CallLimits | None = None  # Of the map function.
-
-    def for_source(self, source: int) -> "StepCode":
-        """Return the functions for splits of this input."""
-        if self.maps:
-            return msgspec.structs.replace(self, map=self.maps[source])
-        return self
+    stages: "dict[str, StageFunctions]"  # By name.
+    formats: dict[int | str, Any] = {}  # Those that are not built in, by source index or output name.
 
 
 class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
@@ -81,13 +70,13 @@ class Bundle(msgspec.Struct, frozen=True):
     installed: list[str] = []  # Imported top-level modules that must be installed on the worker.
     reuse_processes: bool = False
 
-    def load(self) -> list[StepCode]:
-        """Unpickle the steps. This imports user code and propagates any exception from it.
+    def load(self) -> JobFunctions:
+        """Unpickle the functions. This imports user code and propagates any exception from it.
 
         The caller must first add `sys_path` to sys.path and make `modules` importable.
         """
-        steps: list[StepCode] = pickle.loads(self.pickled)
-        return steps
+        functions: JobFunctions = pickle.loads(self.pickled)
+        return functions
 
 
 def pickle_code(value: Any) -> bytes:

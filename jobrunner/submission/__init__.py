@@ -1,6 +1,6 @@
 """The steps from a job and its options to a plan that the masters accept.
 
-prepare                       validate, list the input, plan, upload, submit
+prepare                       validate, list the input, pack the code and plan
 input_check, input_sampler    check the input files; sample them for TotalOrder()
 pipes, trial                  input that can be read only once; the option `limit`
 leftovers                     clean up after killed runs

@@ -18,11 +18,11 @@ from jobrunner.functions.keys import encode_key
 from jobrunner.functions.slot_state import new_slot
 from jobrunner.functions.total_order import cut_points
 from jobrunner.functions.user_function import function_name, prepare_map
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, JobId, StageName
 from jobrunner.runtime.inputs import MapInput, split_info
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.spec.params import Params
@@ -35,7 +35,7 @@ _KEYS_MAX = 200_000
 
 
 def sample_cuts(
-    step: StepCode,
+    functions: StageFunctions,
     plan: InputPlan,
     files: Sequence[InputFile],
     *,
@@ -52,11 +52,11 @@ def sample_cuts(
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
     ranges = plan_samples([abs(file.bytes) for file in files], whole_files=whole_files)  # UNSIZED is -1.
     open_sample = partial(_SampledInput, plan, files, ranges)
-    return cuts_of_sample(step, plan, open_sample, reducers=reducers, job=job, params=params)
+    return cuts_of_sample(functions, plan, open_sample, reducers=reducers, job=job, params=params)
 
 
 def cuts_of_sample(
-    step: StepCode,
+    functions: StageFunctions,
     plan: InputPlan,
     open_sample: Callable[[Task, BadRecords], MapInput],
     *,
@@ -71,13 +71,13 @@ def cuts_of_sample(
             task.write_named = lambda name, row: None  # The tasks write these rows.
             with running(task), new_slot():
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                mapped = MapRunner(open_sample(task, bad), prepare_map(step), task)
+                mapped = MapRunner(open_sample(task, bad), prepare_map(functions), task)
                 keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
     except Exception as caught:
         error = original_error(caught)
         if isinstance(error, JobrunnerError):
             raise SpecError(f"partition: no sample of the input for TotalOrder(): {error}") from error
-        name = function_name(step.map)
+        name = function_name(functions.map)
         raise SpecError(f"partition: map {name} failed on a sample for TotalOrder(): {summary(error)}") from error
     return cut_points(keys, reducers)
 

@@ -5,27 +5,22 @@ records. So functions see the same files in the same tasks as they will later.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.functions.decorators import is_batch, stream_of
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
-from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import shown_url
 
-if TYPE_CHECKING:
-    from jobrunner.spec.job import JobSpec
 
-
-def check_trial_output(spec: "JobSpec", target: OutputTarget) -> None:
+def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
     from jobrunner.commit.reader import open_output
 
-    if spec.if_exists == "error":  # Also for a table, whose committer lets a trial only create one.
+    if request.options["if_exists"] == "error":  # Also for a table, whose committer lets a trial only create one.
         return
     try:
         is_trial = bool(open_output(target.url).manifest.limit)
@@ -38,16 +33,17 @@ def check_trial_output(spec: "JobSpec", target: OutputTarget) -> None:
         )
 
 
-def trial_division(job: JobDefinition, spec: "JobSpec", division: Division, settings: Settings) -> Division:
+def trial_division(request: JobRequest, division: Division) -> Division:
     """Return the first splits of each source, which hold the records that a trial reads. Raises SpecError."""
     from jobrunner.planner.build import input_plans
 
     first_splits = []
     last_records = []
-    for source, plan, splits in zip(job.sources, input_plans(spec, settings), division.splits, strict=True):
+    plans = input_plans(request.graph, division.section)
+    for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
         batches = is_batch(source.map) or stream_of(source.map) == "batches"
         kept = 1
-        left = spec.limit
+        left = request.limit
         for split in splits[:-1]:
             count = _count(plan, division.files, split, left, batches=batches)
             if count >= left:
@@ -68,7 +64,8 @@ def _count(plan: InputPlan, files: Sequence[InputFile], split: list[FileRange], 
         for file_range in split:
             if budget.left:
                 reader = budget.open_file_range(plan, files, file_range, {}, lambda *bad: None, batches=batches)
-                for _ in reader.batches() if batches else reader:
+                parts = reader.batches() if batches else reader
+                for _ in parts:
                     pass
     except Exception as error:  # A custom format is user code.
         if isinstance(error, JobrunnerError):

@@ -28,22 +28,23 @@ from jobrunner.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.functions.decorators import takes_blocks
 from jobrunner.functions.keys import UnsupportedKey, encode_key
 from jobrunner.functions.random_numbers import advance_generators, draw_seeds
+from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import job_id_from_number
 from jobrunner.launch.inline import LocalJob
-from jobrunner.planner.build import build_plan, input_plans
-from jobrunner.planner.plan import JobPlan, blob_hash
+from jobrunner.planner.build import Code, Shuffling, build_plan, input_plans
+from jobrunner.planner.plan import JobPlan
 from jobrunner.planner.splits import Division, Split
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Start
 from jobrunner.runtime.inputs import MapInput, TaskStorage
-from jobrunner.shipping.packing.pickling import pack_snapshot, snapshot_of, step_codes
+from jobrunner.shipping.packing.pickling import pack_snapshot, snapshot_of
 from jobrunner.spec.params import unread_warnings
 from jobrunner.spec.plan_values import FileRange, InputFile, OutputTarget
 from jobrunner.spec.settings import OutputSection, Settings
 from jobrunner.storage.blobs import Spools
 from jobrunner.submission.exclusive import exclusive
 from jobrunner.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
-from jobrunner.submission.prepare import HASH_VERSION, make_request, validate
+from jobrunner.submission.prepare import make_request
 
 logger = logging.getLogger(__name__)
 
@@ -84,12 +85,13 @@ def run_inline(
     Exceptions from the functions propagate, as do the errors that would reject or fail the job in a real run.
     As on a cluster, each task starts from the current globals and closures, and the caller does not see its changes.
     """
-    splits = _cut_splits(job, records, max(1, mappers))
-    snapshot = snapshot_of(job)
+    graph = job.graph
+    splits = _cut_splits(graph, records, max(1, mappers))
+    snapshot = snapshot_of(graph)
     spools = Spools(_SETTINGS.limits.job_data_bytes_max)
-    packed = pack_snapshot(job, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
-    lists = _Lists([split for _, split in splits], job)
-    local = LocalJob(job, snapshot, packed)
+    packed = pack_snapshot(graph, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
+    lists = _Lists([split for _, split in splits], graph)
+    local = LocalJob(graph, snapshot, packed)
     with local.entered():
         with local.isolated():
             plan = _plan(job, [source for source, _ in splits], lists, params, 2 if reducers is None else reducers)
@@ -106,13 +108,13 @@ def run_inline(
     if rows := lists.rows_of(MAIN_OUTPUT):
         return rows
     pairs = [pair for _, part in sorted(lists.parts.items()) for pair in part]
-    if reducers is None and job.chain[-1].reduce is not None:
+    if reducers is None and graph.stages[-1].is_reduce:
         with suppress(UnsupportedKey):  # Output keys may have any type.
             return sorted(pairs, key=lambda pair: encode_key(pair[0]))
     return pairs
 
 
-def _cut_splits(job: Job, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
+def _cut_splits(job: JobGraph, records: Iterable[Any], mappers: int) -> list[tuple[int, list[Any]]]:
     """Return (input index, records) for each split. Raises SpecError."""
     if job.has_uniform_inputs:
         inputs = [list(records)]
@@ -129,40 +131,34 @@ def _cut_splits(job: Job, records: Iterable[Any], mappers: int) -> list[tuple[in
 
 def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, object] | None, reducers: int) -> JobPlan:
     """Plan the job as a client does, with one file for each split. Raises SpecError."""
+    graph = job.graph
     request = make_request(
         job,
-        input=_URL if job.has_uniform_inputs else (),
+        input=_URL if graph.has_uniform_inputs else (),
         output=_URL,
-        reducers=reducers if any(step.reduce is not None for step in job.chain) else None,
+        reducers=reducers if graph.has_reduce else None,
         params=params,
         job_id=_JOB,
     )
-    spec = validate(job, msgspec.structs.replace(request, is_printed=job.output_format == "text"))
+    request = msgspec.structs.replace(request, is_printed=job.output_format == "text")
     cuts = None
-    if job.samples_input:
-        reading = input_plans(spec, _SETTINGS)[0]
-        first = step_codes(job)[0]
-        cuts = cuts_of_sample(first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=spec.params)
+    if graph.samples_input:
+        reading = input_plans(graph, _SETTINGS.input)[0]
+        first = graph.stages[0].functions
+        cuts = cuts_of_sample(first, reading, lists.open_sample, reducers=reducers, job=_JOB, params=request.params)
     files = tuple(InputFile(_URL, bytes=1, mtime_ns=0, source=source) for source in sources)
-    splits = [list[Split]() for _ in spec.sources]
+    splits = [list[Split]() for _ in request.input]
     for number, source in enumerate(sources):
         splits[source].append([FileRange(number, 0, 1)])
-    plan = build_plan(
-        spec,
-        Division(files=files, splits=splits, section=_SETTINGS.input),
-        _SETTINGS,
-        code=blob_hash(b""),
-        target=OutputTarget(_URL),
-        hash_version=HASH_VERSION,
-        cuts=cuts,
-    )
-    return msgspec.structs.replace(plan, seeds=draw_seeds())
+    division = Division(files=files, splits=splits, section=_SETTINGS.input)
+    code = Code(bundle=b"", seeds=draw_seeds())
+    return build_plan(request, _SETTINGS, OutputTarget(_URL), division, code, Shuffling(reducers, cuts))
 
 
 class _Lists(TaskStorage):
     """In-memory task storage that reads splits from lists, collects output pairs in `parts` and discards the bytes."""
 
-    def __init__(self, splits: list[list[Any]], job: Job) -> None:
+    def __init__(self, splits: list[list[Any]], job: JobGraph) -> None:
         self.parts: dict[int, Pairs] = {}
         self._rows: dict[str, dict[int, list[dict[str, Any]]]] = {}  # By output and partition.
         self._splits = splits

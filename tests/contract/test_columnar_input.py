@@ -34,7 +34,7 @@ def encoded(format: str, text: str | bytes) -> bytes:
 
 def submit(format: Any, url: Any, output: Path) -> None:
     job = jr.Job(map=lambda row: [row], input_format=format, output_format="jsonl")
-    prepare(job, make_request(job, input=url, output=output), Settings(), slots=lambda: 1)
+    prepare(make_request(job, input=url, output=output), Settings(), slots=lambda: 1)
 
 
 def test_pipe_with_several_files_is_refused(format: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

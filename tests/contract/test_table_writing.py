@@ -466,7 +466,7 @@ def test_names_take_options() -> None:
 def test_job_is_refused_before_any_work(lake: Lake, tmp_path: Path, fields: Any, options: Any, words: str) -> None:
     def submit() -> None:
         job = jr.Job(map=lambda n: [{"n": n}], **{"output_format": lake.format(), **fields})
-        prepare(job, make_request(job, items=[1], output=lake.name, **options), Settings(), slots=lambda: 1)
+        prepare(make_request(job, items=[1], output=lake.name, **options), Settings(), slots=lambda: 1)
 
     with pytest.raises(SpecError, match=words):
         submit()
@@ -479,7 +479,7 @@ def test_output_inside_a_table_is_refused(lake: Lake) -> None:
 
     def submit(path: str, format: Any) -> None:
         job = jr.Job(map=lambda n: [{"n": n}], output_format=format)
-        prepare(job, make_request(job, items=[1], output=f"{lake.location}/{path}"), Settings(), slots=lambda: 1)
+        prepare(make_request(job, items=[1], output=f"{lake.location}/{path}"), Settings(), slots=lambda: 1)
 
     for path, format in (("day=b", "parquet"), ("data/day=b", "csv"), ("data/inner", "delta")):
         with pytest.raises(SpecError, match=f"is inside {lake.location}, an? {lake.kind.title()} table"):
@@ -500,10 +500,10 @@ def test_iceberg_names_and_transforms_are_checked_before_any_work(iceberg: Lake)
 def test_trial_creates_a_table_but_does_not_change_one(lake: Lake) -> None:
     job = jr.Job(map=lambda n: [{"n": n}], output_format=lake.format(mode="append"))
     request = make_request(job, items=[1, 2], output=lake.name, limit=1)
-    assert prepare(job, request, Settings(), slots=lambda: 1).plan.output.format.target.mode == "error"
+    assert prepare(request, Settings(), slots=lambda: 1).plan.output.format.target.mode == "error"
     lake.write(ONE)
     with pytest.raises(SpecError, match=r"limit: .* exists"):
-        prepare(job, request, Settings(), slots=lambda: 1)
+        prepare(request, Settings(), slots=lambda: 1)
 
 
 def test_run_inline_touches_no_table(lake: Lake, tmp_path: Path) -> None:

@@ -150,7 +150,7 @@ class Case:
         self._counters.clear()
         parts: list[Any] = self.splits
         try:
-            for step in self.job.chain:
+            for step in self.job.steps:
                 written = [self._map(step.map, part) for part in parts]
                 written = written if step.reduce is None else self._reduce(step, written)
                 parts = [sorted(part, key=lambda pair: pair[0]) for part in written]  # For the next step.

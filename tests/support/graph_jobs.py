@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import Job, Sum, open_output, param
-from jobrunner.api.graph import GraphBuilder
 from jobrunner.functions.context import broadcast
+from jobrunner.graph.builder import GraphBuilder
 
 RATES = {"eur": 3, "gbp": 5, "usd": 2}
 SALES = [(f"shop{n * n % 23:02}", list(RATES)[n % 3], n) for n in range(600)]
@@ -65,7 +65,7 @@ def sales_job(directory: Path, *, files: int = 4) -> Job:
     graph.write(graph.reduce("join", join, *branches), format="jsonl")
     converted = graph.map("converted", Convert, sales, broadcasts=[rates])
     graph.write(graph.reduce("totals", Sum(), converted, tasks=2), "totals", "parquet")
-    return graph.build(name="sales")
+    return Job.from_graph(graph.build(), name="sales")
 
 
 def check_sales_output(url: str | Path) -> None:

@@ -24,9 +24,9 @@ def run_locally(job: Job, directory: Path, source: str | list[str], name: str = 
             (home / "in" / f"{number:04d}").write_text(f"{line}\n")
         source = str(home / "in")
     request = make_request(job, input=source, output=output, **options)
-    built = prepare(job, request, Settings(input=InputSection(split_files_max=1)), slots=lambda: 1, one_host=True)
+    built = prepare(request, Settings(input=InputSection(split_files_max=1)), slots=lambda: 1, one_host=True)
     plan = decode_plan(built.blobs[built.submit.plan])
-    local = LocalJob(job, snapshot_of(job), built.blobs[plan.code])
+    local = LocalJob(request.graph, snapshot_of(request.graph), built.blobs[plan.code])
     committer = committer_for(plan)
     committer.write_sentinel()
     try:

@@ -108,14 +108,16 @@ class Project:
         """Import the job anew, as a new process would, and plan it."""
         self.unload()
         job = importlib.import_module("flow").job
-        given = {"output": "out"} | ({} if job.inputs or "items" in options else {"input": "in"}) | options
+        given = (
+            {"output": "out"} | ({} if job.graph.sources[0].urls or "items" in options else {"input": "in"}) | options
+        )
         request, resolved = (
             make_request(job, **given),
             resolve_settings({"input.split_files_max": 1} | (settings or {})),
         )
-        built = prepare(job, request, resolved, slots=lambda: slots, kept=lambda *_: KeptWork([self.store]))
+        built = prepare(request, resolved, slots=lambda: slots, kept=lambda *_: KeptWork([self.store]))
         self._spools = built.spools  # Tasks read piped input from them.
-        return request.applied_to(job), decode_plan(built.blobs[built.submit.plan])
+        return request.graph, decode_plan(built.blobs[built.submit.plan])
 
     def run(self, settings: dict[str, Any] | None = None, **options: Any) -> Outcome:
         """Run the job until a task fails. The output is read and deleted, and the finished work stays."""
@@ -123,7 +125,7 @@ class Project:
         snapshot, outcome, home = snapshot_of(job), Outcome(plan), self.home / f"worker-{next(self._runs)}"
         register_classes(snapshot.classes)
         home.mkdir()
-        attempts = _Attempts(JobCode(plan, "", snapshot.steps), home)
+        attempts = _Attempts(JobCode(plan, "", snapshot.roots), home)
         attempts.finished, attempts.reports = (self.store.url,), {}
         committer = committer_for(plan)
         committer.write_sentinel()

@@ -18,6 +18,7 @@ from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import SessionEnded, Unavailable
 from jobrunner.formats.textual.text import Text
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, JobStatus, StageSpec
@@ -51,7 +52,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
-from jobrunner.shipping.bundle import Bundle, StepCode, pack_code, pickle_code
+from jobrunner.shipping.bundle import Bundle, JobFunctions, pack_code, pickle_code
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings
 from jobrunner.worker.daemon.agent import Agent
@@ -80,7 +81,7 @@ class FakeJob:
     def __init__(
         self,
         root: Path,
-        step: StepCode,
+        functions: StageFunctions,
         texts: list[str],
         *,
         reducers: int = 1,
@@ -102,7 +103,8 @@ class FakeJob:
             path.write_text(text)
             inputs.append(InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns))
         python = f"{sys.version_info.major}.{sys.version_info.minor}"
-        self.code = pack_code(Bundle(pickle_code([step]), sys_path or [], python, reuse_processes=reuse_processes))
+        pickled = pickle_code(JobFunctions({"map": functions, "reduce": functions}))
+        self.code = pack_code(Bundle(pickled, sys_path or [], python, reuse_processes=reuse_processes))
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
             stages.append(
@@ -128,7 +130,7 @@ class FakeJob:
             params=params or {},
             inputs=inputs,
             splits=Splits.pack([FileRange(number, 0, file.bytes)] for number, file in enumerate(inputs)),
-            stages=[StagePlan(*msgspec.structs.astuple(stage), step=0, shuffle=shuffle) for stage in stages],
+            stages=[StagePlan(*msgspec.structs.astuple(stage), shuffle=shuffle) for stage in stages],
             sources=(InputPlan(Text(), errors="replace", line_bytes_max=1 << 20),),
             output=OutputPlan(str(self.output), "error", Text(), ".txt"),
             attempt=AttemptPlan(
@@ -329,8 +331,8 @@ class Cluster:
         self.status = await self._life
         await self.master.server.stop()
 
-    def job(self, step: StepCode, texts: list[str], **options: Any) -> FakeJob:
-        return self.master.add(FakeJob(self.root, step, texts, **options))
+    def job(self, functions: StageFunctions, texts: list[str], **options: Any) -> FakeJob:
+        return self.master.add(FakeJob(self.root, functions, texts, **options))
 
     def log(self, start_or_end: Any, stream: str = "stdout") -> bytes:
         attempt = start_or_end.attempt

@@ -36,8 +36,8 @@ from jobrunner.system.hash_seed import has_hash_seed
 if TYPE_CHECKING:
     from jobrunner.api.job import Job
     from jobrunner.cluster.job_cluster import JobCluster
+    from jobrunner.planner.request import JobRequest
     from jobrunner.protocol.client import JobStatus
-    from jobrunner.submission.prepare import JobRequest
 
 
 @takes_job(RunOptions, output="print the result")
@@ -122,14 +122,14 @@ def submit(
       jobrunner submit wordcount.py books/ --output counts --job-id $(uuidgen)
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
-    from jobrunner.submission import prepare as submission
+    from jobrunner.client import submit as submission
 
     with open_client(where, config=config, sets=sets or []) as client:
         output = arguments.options["output"]
         if require_shared_output and not client.is_shared(output):
             raise SpecError(f"output: the workers see different storage at {output}; run `jobrunner doctor` on it")
-        job, request = _load(arguments, output=output)
-        print(submission.submit(client, job, request).id)
+        request = _load(arguments, output=output)
+        print(submission.submit(client, request).id)
 
 
 @takes_cluster
@@ -180,7 +180,7 @@ def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
     return temporary_output()
 
 
-def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "tuple[Job, JobRequest]":
+def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "JobRequest":
     """Import the job and validate its options. If it `prints` its result, `output` is temporary."""
     with gc_paused():
         import jobrunner.client.client  # noqa: F401 - with it come most of the modules that a run needs
@@ -197,7 +197,7 @@ def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "
         job = _with_overrides(job, {"output_format": "jsonl"})
     options = select_options(SubmitOptions, {"name": target.name, **arguments.options, "output": output})
     request = make_request(job, command=mask_command(["jobrunner", *sys.argv[1:]]), **options)
-    return job, msgspec.structs.replace(request, is_printed=prints)
+    return msgspec.structs.replace(request, is_printed=prints)
 
 
 def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
@@ -251,9 +251,11 @@ def _show_link(cluster: "JobCluster", write: Callable[[str], None]) -> None:
 
 def _usable_slots(started: Started) -> int:
     """Return the number of slots that --mappers could fill. That is 0 if the job already tries to."""
-    from jobrunner.graph.workloads import workloads_of
+    from jobrunner.planner.workloads import workloads_of
 
-    if started.request.options["mappers"] or all(workload.fills_slots for workload in workloads_of(started.job)):
+    if started.request.options["mappers"] or all(
+        workload.fills_slots for workload in workloads_of(started.request.graph)
+    ):
         return 0
     return started.slots()
 

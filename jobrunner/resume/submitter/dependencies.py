@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Iterator
 
 from jobrunner.errors import SpecError
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import JobGraph
 from jobrunner.resume.records import digest
 from jobrunner.resume.task.opened_files import file_version
 from jobrunner.shipping.packing.side_files import directory_of
@@ -14,7 +14,7 @@ from jobrunner.storage.filesystem import open_filesystem, stat_info, stat_input
 from jobrunner.storage.urls import is_http, is_local, local_path, shown_url
 
 
-def dependency_versions(job: JobDefinition) -> dict[str, str]:
+def dependency_versions(job: JobGraph) -> dict[str, str]:
     """Return a hash for each of a job's dependencies, under the name that messages use. Raises SpecError."""
     hashes = {}
     for dependency in job.depends_on:

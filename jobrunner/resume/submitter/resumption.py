@@ -11,7 +11,7 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -22,9 +22,8 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.pickling import memo_classes
-from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import combiner_of
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import JobGraph, Stage
 from jobrunner.ids import JobId, StageName
 from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
@@ -32,7 +31,7 @@ from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_o
 from jobrunner.resume.signing import checkpoint_key
 from jobrunner.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
-from jobrunner.shipping.bundle import StepCode, open_code
+from jobrunner.shipping.bundle import open_code
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.spec.plan_values import EarlierCode, InputFile
 from jobrunner.spec.settings import ResumeSection
@@ -64,7 +63,7 @@ _PLAN_IGNORED = {
     "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume",
 }  # fmt: skip
 _STAGE_IGNORED = {
-    "name", "tasks", "locations", "first_split", "is_foldable", "step", "shuffle", "first_partition",
+    "name", "tasks", "locations", "first_split", "is_foldable", "shuffle", "first_partition",
     "first_part",
 }  # fmt: skip
 _INPUT_IGNORED = {
@@ -204,14 +203,14 @@ class Resumption:
 
         return planned
 
-    def read_code(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
+    def read_code(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
         """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
             self._code = JobCodeFingerprints(job, snapshot, code)
 
-    def earlier_cuts(self, job: JobDefinition, reducers: int) -> list[bytes] | None:
+    def earlier_cuts(self, job: JobGraph, reducers: int) -> list[bytes] | None:
         """Return the cut points of the last run, if its first stage had the same code and number of reducers."""
-        if self._history is None or self._code is None or not isinstance(job.first.partition, TotalOrder):
+        if self._history is None or self._code is None or not job.samples_input:
             return None
         latest = self._history.latest
         code = next(iter(self._code.stages.values()))
@@ -270,34 +269,25 @@ class Resumption:
 class JobCodeFingerprints:
     """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
 
-    def __init__(self, job: JobDefinition, snapshot: JobSnapshot, code: bytes) -> None:
+    def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
-        steps: list[StepCode] = snapshot.steps
-        functions = [one for step in steps for one in (step.map, *step.maps, step.reduce, step.combine, step.partition)]
-        formats = steps[0].formats
-        nodes = job.stages
+        formats: dict[int | str, object] = snapshot.roots.formats
+        functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
         named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
         self._frames: dict[tuple[str, int], CodeFingerprint] = {}
-        ends = iter([*[node.first_source for node in nodes if not node.parents][1:], len(job.sources)])
-        for node in nodes:
-            for source in (0,) if node.parents else range(node.first_source, next(ends)):
-                if node.parents:
-                    step = steps[node.step]
-                else:
-                    step = steps[node.step].for_source(source)
-                if node.is_reduce:
-                    roles = {"reduce function": step.reduce}
-                else:
-                    roles = _map_roles(step)
-                roles["input format"] = None if node.parents else formats.get(source)
-                if node.output:  # Other stages leave their named outputs to a side stage.
-                    roles |= named | {f"format of output {node.output}": formats.get(node.output)}
-                self.stages[node.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
+        for stage in job.stages:
+            for source in job.source_indexes(stage) or [0]:
+                roles = _function_roles(stage, source)
+                roles["input format"] = formats.get(source) if stage.sources else None
+                if stage.output:  # Other stages leave their named outputs to a side stage.
+                    roles |= named
+                    roles[f"format of output {stage.output}"] = formats.get(stage.output)
+                self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
                 frame = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
                 if frame:
-                    self._frames[node.name, source] = self.fingerprinter.of(frame, functions)
-        written = {f"format of output {node.output}": formats.get(node.output) for node in nodes if node.output}
+                    self._frames[stage.name, source] = self.fingerprinter.of(frame, functions)
+        written = {f"format of output {name}": formats.get(name) for name in job.outputs}
         self._side_stage = self.fingerprinter.of(named | written, functions)
         self._classes = self.fingerprinter.class_names()
         self._dependencies: dict[str, str] = {}
@@ -357,13 +347,16 @@ class JobCodeFingerprints:
         return replace(plan, resume=resume)
 
 
-def _map_roles(step: StepCode) -> dict[str, Any]:
-    """Return what a map task uses of its step. That includes a built-in reducer, but no reduce function."""
+def _function_roles(stage: Stage, source: int) -> dict[str, object]:
+    """Return the functions that a stage's tasks use. A map task uses a built-in reducer, but no reduce function."""
+    if stage.is_reduce:
+        return {"reduce function": stage.functions.reduce}
+    functions = stage.functions.for_source(source)
     return {
-        "map function": step.map,
-        "combine function": combiner_of(step),
-        "partition function": step.partition,
-        "kind of reduce function": (step.reduce is not None, takes_headers(step.reduce)),
+        "map function": functions.map,
+        "combine function": combiner_of(functions),
+        "partition function": functions.partition,
+        "kind of reduce function": (functions.reduce is not None, takes_headers(functions.reduce)),
     }
 
 

@@ -1,6 +1,6 @@
 """Restoration of the submitter's global values on a worker. The counterpart is `shipping/packing/snapshot.py`.
 
-    import the modules ─► find or rebuild each class ─► compare each value ─► replace those that differ ─► the steps
+    import the modules ─► find or rebuild each class ─► compare each value ─► replace those that differ ─► the functions
 
 If the import produces an equal value, that object is kept, so that references from libraries and other values remain
 valid.
@@ -61,7 +61,7 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SavedJob(msgspec.Struct, frozen=True, array_like=True):
-    """A job snapshot. `pickles` holds the picklable `values`, then the steps. Each may refer to earlier ones."""
+    """A job snapshot. `pickles` holds the picklable `values`, then the functions. Each may refer to earlier ones."""
 
     modules: list[SavedModule]
     submodules: list[str]  # Submodules of installed packages.
@@ -74,7 +74,7 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
 
 
 def restore(encoded: bytes) -> Any:
-    """Import the modules of an encoded SavedJob, restore their values, and return the steps.
+    """Import the modules of an encoded SavedJob, restore their values, and return the functions.
 
     Raises Fatal for a value that was neither shipped nor recreated by the import. Propagates unpickling errors.
     """
@@ -144,14 +144,14 @@ class _Restorer(Fingerprinter):
             for place in value.places:
                 self._assign(place, self._values[-1])
         self._set_internals(is_last_try=True)
-        steps = pickles.load()
+        functions = pickles.load()
         apply_settings(snapshot.settings)
         apply_variables(snapshot.variables)
         if snapshot.has_generators:
             self.generators.clear()
-            self.fingerprint([self._values, steps])
+            self.fingerprint([self._values, functions])
             adopt_generators(self.generators.values())
-        return steps
+        return functions
 
     def _resolve(self, reference: tuple[str, Any]) -> Any:
         kind, key = reference

@@ -2,15 +2,15 @@
 
 from typing import Any
 
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import JobGraph
 from jobrunner.shipping.loading.fingerprint import global_names
-from jobrunner.shipping.packing.pickling import step_codes
+from jobrunner.shipping.packing.pickling import shipped_functions
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 
 _ITEMS_MAX = 1_000  # A larger collection holds data, which would take long to search.
 
 
-def calls_hash(job: JobDefinition) -> bool:
+def calls_hash(job: JobGraph) -> bool:
     """Return whether the job's own code uses `hash`, other than to define the hash of an object."""
     search = _Search(job)
     return search.has_reference or any(
@@ -19,9 +19,9 @@ def calls_hash(job: JobDefinition) -> bool:
 
 
 class _Search(JobSnapshot):
-    def __init__(self, job: JobDefinition) -> None:
+    def __init__(self, job: JobGraph) -> None:
         self.has_reference = False  # The function itself is a value, such as the key of a dataset.
-        super().__init__(step_codes(job), job._module)
+        super().__init__(shipped_functions(job), job.module)
 
     def visit(self, value: Any) -> None:
         self.has_reference |= value is hash

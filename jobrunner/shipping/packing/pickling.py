@@ -16,18 +16,15 @@ from typing import Any
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.formats.registry import is_built_in, output_format
+from jobrunner.formats.registry import is_built_in
 from jobrunner.functions.random_numbers import advance_generators
-from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.functions.total_order import TotalOrder
-from jobrunner.graph.definition import JobDefinition, Step
-from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.graph.stages import JobGraph
 from jobrunner.shipping.bundle import (
     Bundle,
+    JobFunctions,
     ModuleSource,
     Requirements,
     SideFile,
-    StepCode,
     pack_code,
     pickle_code,
 )
@@ -36,13 +33,12 @@ from jobrunner.shipping.packing.local_modules import find_modules
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.storage.blobs import Spools
 
-_KEYS = ("map", "reduce", "combine", "partition")
 _FILES_SHARE = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
 _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
 def pack_job(
-    job: JobDefinition, spools: Spools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
+    job: JobGraph, spools: Spools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
 ) -> bytes:
     """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
 
@@ -55,11 +51,11 @@ def pack_job(
     return packed
 
 
-def snapshot_of(job: JobDefinition) -> JobSnapshot:
-    return JobSnapshot(step_codes(job), job._module)
+def snapshot_of(job: JobGraph) -> JobSnapshot:
+    return JobSnapshot(shipped_functions(job), job.module)
 
 
-def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, spools: Spools, *, bytes_max: int) -> bytes:
+def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes_max: int) -> bytes:
     """Serialize a job as `pack_job` does, without side effects."""
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
@@ -98,7 +94,7 @@ def pack_snapshot(job: JobDefinition, snapshot: JobSnapshot, spools: Spools, *, 
     return packed
 
 
-def _side_files(job: JobDefinition, spools: Spools, bytes_max: int) -> list[SideFile]:
+def _side_files(job: JobGraph, spools: Spools, bytes_max: int) -> list[SideFile]:
     if not (job.files or job.archives):
         return []
     from jobrunner.shipping.packing.side_files import read_side_files
@@ -106,7 +102,7 @@ def _side_files(job: JobDefinition, spools: Spools, bytes_max: int) -> list[Side
     return read_side_files(job, spools, bytes_max=bytes_max)
 
 
-def _requirements(job: JobDefinition) -> Requirements | None:
+def _requirements(job: JobGraph) -> Requirements | None:
     if not job.requirements:
         return None
     from jobrunner.shipping.packing.side_files import read_requirements
@@ -122,42 +118,28 @@ def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) ->
     return {file: text for file, text in texts.items() if text}
 
 
-def step_codes(job: JobDefinition) -> list[StepCode]:
-    """Return the functions of each step."""
-    first, *later = (_code_of(step, job.limits_of(number)) for number, step in enumerate(job.chain))
-    maps = tuple(source.map for source in job.sources)
-    if len(set(map(id, maps))) > 1:
-        first = msgspec.structs.replace(first, maps=maps)
-    added = (StepCode(step.map, step.reduce, step.combine) for step in job.added_steps)
-    return [msgspec.structs.replace(first, formats=_custom_formats(job)), *later, *added]
+def shipped_functions(job: JobGraph) -> JobFunctions:
+    """Return the part of the graph that is pickled. It has no URL or label, so runs on other data share their code."""
+    return JobFunctions({stage.name: stage.functions for stage in job.stages}, _custom_formats(job))
 
 
-def _custom_formats(job: JobDefinition) -> dict[int | str, Any]:
-    """Return the formats that ship with the job, by input index or output name."""
+def _custom_formats(job: JobGraph) -> dict[int | str, Any]:
+    """Return the formats that ship with the job, by source index or output name."""
     formats: dict[int | str, Any] = {index: source.format for index, source in enumerate(job.sources)}
-    formats[MAIN_OUTPUT] = output_format(job.output_format)
-    formats |= {stage.output: stage.output_format for stage in job._graph if stage.output_format is not None}
+    formats.update(job.outputs.items())
     formats.update(job.named_outputs.items())
     return {key: format for key, format in formats.items() if not is_built_in(format)}
 
 
-def _code_of(step: Step, limits: CallLimits | None) -> StepCode:
-    if isinstance(step.partition, TotalOrder):
-        partition = None
-    else:
-        partition = step.partition
-    return StepCode(map=step.map, reduce=step.reduce, combine=step.combine, partition=partition, limits=limits)
-
-
-def _functions(job: JobDefinition) -> Iterator[tuple[str, Any]]:
-    """Yield (argument name, function) for each user function and custom format of the job."""
-    yield from ((key, getattr(step, key)) for step in job.chain for key in _KEYS)
-    yield from (("map", source.map) for source in job.sources if source.map is not job.first.map)
+def _functions(job: JobGraph) -> Iterator[tuple[str, Any]]:
+    """Yield (argument name, function) for each function and custom format of the job."""
+    for stage in job.stages:
+        yield from stage.functions.by_role()
     for key, format in _custom_formats(job).items():
         yield "input_format" if isinstance(key, int) else "output_format", format
 
 
-def _sys_path(job: JobDefinition) -> list[str]:
+def _sys_path(job: JobGraph) -> list[str]:
     """Return the directories that workers prepend to sys.path: the script's and the functions' import roots."""
     if sys.path:
         paths = [os.path.abspath(sys.path[0] or ".")]
@@ -176,7 +158,7 @@ def _sys_path(job: JobDefinition) -> list[str]:
     return [path for path in dict.fromkeys(paths) if path not in installed and os.path.isdir(path)]
 
 
-def _unpicklable(job: JobDefinition, error: Exception) -> SpecError:
+def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
     """Return an error that names the unpicklable function and the variable responsible."""
     from jobrunner.functions.user_function import function_name
 

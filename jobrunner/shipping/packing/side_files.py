@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import JobGraph
 from jobrunner.shipping.bundle import Requirements, SideFile
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
 
@@ -28,7 +28,7 @@ class _Found(msgspec.Struct, frozen=True):
     size: int
 
 
-def read_side_files(job: JobDefinition, spools: Spools, *, bytes_max: int) -> list[SideFile]:
+def read_side_files(job: JobGraph, spools: Spools, *, bytes_max: int) -> list[SideFile]:
     """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError.
 
     The smallest ones, up to `bytes_max` in total, are returned with their content. The others are streamed to a blob.
@@ -53,7 +53,7 @@ def read_side_files(job: JobDefinition, spools: Spools, *, bytes_max: int) -> li
     ]  # fmt: skip
 
 
-def _find_files(job: JobDefinition) -> dict[str, _Found]:
+def _find_files(job: JobGraph) -> dict[str, _Found]:
     """Return the job's files and archives by their names in tasks."""
     home = directory_of(job)
     found: dict[str, _Found] = {}
@@ -113,12 +113,9 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
         yield from ((os.path.join(directory, file), os.path.join(inner, file)) for file in sorted(files))
 
 
-def directory_of(job: JobDefinition) -> str | None:
+def directory_of(job: JobGraph) -> str | None:
     """Return the directory of the file that defines the job's map function, or None."""
-    if callable(job.first.map):
-        function = inspect.unwrap(job.first.map)
-    else:
-        function = job.first.map
+    function = inspect.unwrap(job.first_map)
     try:
         file = inspect.getfile(
             function if inspect.isroutine(function) or isinstance(function, type) else type(function)
@@ -130,7 +127,7 @@ def directory_of(job: JobDefinition) -> str | None:
     return os.path.dirname(os.path.abspath(file))
 
 
-def read_requirements(job: JobDefinition) -> Requirements:
+def read_requirements(job: JobGraph) -> Requirements:
     """Read `Job.requirements`, following `-r` includes.
 
     Local package files ship with the job. Raises SpecError for a missing file, or for a source directory, which workers

@@ -1,6 +1,6 @@
 """Capture of the values that a job's functions can reach in the submitter. See also `shipping/loading/restore.py`.
 
-    steps ─► the job's functions and classes ─► the globals and attributes they use ─► functions in those ─► ...
+    stages ─► the job's functions and classes ─► the globals and attributes they use ─► functions in those ─► ...
 
 Workers import the job's modules, but the submitter may have modified a global after import, or computed it from a file
 that workers lack. Each value is therefore fingerprinted, and also pickled in case the worker's copy differs. Oversized
@@ -35,7 +35,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.functions.random_numbers import global_generator, global_generator_name
-from jobrunner.graph.definition import JobDefinition
+from jobrunner.graph.stages import FrontEnd
 from jobrunner.shipping.bundle import CachedFunction, CodePickler, pickle_code, reduce_cached, reduce_validated_call
 from jobrunner.shipping.loading import restore
 from jobrunner.shipping.loading.fingerprint import (
@@ -90,17 +90,17 @@ class ReachedValue(msgspec.Struct, eq=False):
 
 
 class JobSnapshot(Fingerprinter):
-    """Everything currently reachable from `steps`. `home` is the module that defined the job; workers import it first.
+    """Everything currently reachable from `roots`. `home` is the module that defined the job; workers import it first.
 
     `modules` and `classes` hold the job's reachable modules and classes, and `codes` the code objects of its functions.
     """
 
-    def __init__(self, steps: Any, home: str) -> None:
+    def __init__(self, roots: Any, home: str) -> None:
         super().__init__()
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
-        self.used: set[str] = set()  # Modules reachable from the steps, which may exclude `home`.
-        self.steps = steps
+        self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `home`.
+        self.roots = roots
         self.home = home
         self._reading: ReachedValue | None = None
         self._holders: dict[int, tuple[Any, ReachedValue]] = {}  # Instance id -> first value that contains it.
@@ -120,7 +120,7 @@ class JobSnapshot(Fingerprinter):
         if self.is_own(home):
             self._add_module(home)
             self.used.clear()
-        self.fingerprint(steps)
+        self.fingerprint(roots)
         self._read_all()
 
     def is_own(self, module: str | None) -> bool:
@@ -197,8 +197,8 @@ class JobSnapshot(Fingerprinter):
         for key in _public(module):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
-            if issubclass(type(value), JobDefinition):  # The object in Job(map=Model()) has no name of its own.
-                for part in ("map", "reduce", "combine", "partition"):
+            if issubclass(type(value), FrontEnd):
+                for part in value.function_attributes:
                     self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
 
     def _add_function(self, function: FunctionType) -> None:
@@ -274,9 +274,9 @@ class JobSnapshot(Fingerprinter):
     # --- pickling ----------------------------------------------------------------------------------------------------
 
     def pickle(self, bytes_max: int) -> bytes:
-        """Return a pickle that restores the values and loads as the steps. `bytes_max` limits the compressed values.
+        """Return a pickle that restores the values and loads as the roots. `bytes_max` limits the compressed values.
 
-        Raises SpecError for a value that can be neither shipped nor imported. Errors from pickling the steps propagate.
+        Raises SpecError for a value that can be neither shipped nor imported. Errors from pickling the roots propagate.
         """
         values = sorted(self._values.values(), key=lambda one: one.rank)
         try:
@@ -321,7 +321,7 @@ class JobSnapshot(Fingerprinter):
         )
 
     def values(self) -> list[Any]:
-        """Return the globals and class attributes that the steps can reach."""
+        """Return the globals and class attributes that the roots can reach."""
         return [one.value for one in self._values.values()]
 
     def changed_values(self) -> list[str]:
@@ -346,7 +346,7 @@ class JobSnapshot(Fingerprinter):
             if not one.problem:
                 pickler.dump(one.value)
             earlier[id(one.value)] = number
-        pickler.dump(self.steps)
+        pickler.dump(self.roots)
         return sink.getvalue()
 
     def _mark_skipped(self, values: list[ReachedValue], bytes_max: int) -> None:

@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from typer.testing import CliRunner
 
@@ -48,7 +49,8 @@ def run(
 
     with SideFiles() as files:
         job = mrjob_job(str(script), ["--no-conf", *arguments], files, output=None)
-        handle = cluster.client.submit(dataclasses.replace(job, _settings=settings or job._settings), output=output)
+        graph = msgspec.structs.replace(job.graph, settings=settings or job.graph.settings)
+        handle = cluster.client.submit(dataclasses.replace(job, steps=graph), output=output)
     result = handle.wait()
     assert {path.name for path in output.glob("part-*")} >= {"part-00000"}
     return sorted(b"".join(map(Path.read_bytes, output.glob("part-*"))).split(b"\n")), result.counters

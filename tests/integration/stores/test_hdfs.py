@@ -12,6 +12,7 @@ import pytest
 
 from jobrunner import Count, Job
 from jobrunner.client.handle import JobHandle
+from jobrunner.client.submit import send
 from jobrunner.commit.committer import DirectoryCommitter, OutputRequest
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.reader import open_output, verify_output
@@ -28,7 +29,7 @@ from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
 from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
 from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.locations import locate_files
-from jobrunner.submission.prepare import make_request, send
+from jobrunner.submission.prepare import make_request
 from jobrunner.submission.prepare import prepare as prepare_job
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.commit_fixtures import make_plan, no_sleep, open_location, prepare, run_attempt, run_job
@@ -241,7 +242,7 @@ def test_input_has_version_and_block_locations(
     extents = [(extent.start, extent.end, len(extent.hosts)) for extent in locate_files([file])[0]]
     assert extents == [(0, BLOCK_BYTES, 2), (BLOCK_BYTES, 2 * BLOCK_BYTES, 2), (2 * BLOCK_BYTES, len(data), 2)]
     job = Job(map=str.split, reduce=Count())
-    built = prepare_job(job, make_request(job, input=url, output=tmp_path / "o"), resolve_settings({}), slots=lambda: 4)
+    built = prepare_job(make_request(job, input=url, output=tmp_path / "o"), resolve_settings({}), slots=lambda: 4)
     assert not built.submit.stages[0].locations  # A tiny job may run anywhere.
 
 
@@ -286,7 +287,7 @@ class Testbed:
         settings = resolve_settings(SETTINGS | ({"output.publish_attempts_max": 300} if scheme == "webhdfs" else {}))
         options: Any = {"output": f"{root}{path}", "reducers": 3, "if_exists": "replace" if replace else "error"}
         request = make_request(wordcount, input=f"{root}/words", **options)
-        return send(self.cluster.client, prepare_job(wordcount, request, settings, slots=lambda: 2))
+        return send(self.cluster.client, prepare_job(request, settings, slots=lambda: 2))
 
     def poller(self, path: str, *, replaces: bool = False) -> Poller:
         return Poller(open_store(f"{self.hdfs.urls['hdfs']}/")[0], path, self.text.counts, replaces=replaces)

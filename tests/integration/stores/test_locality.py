@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job, SpecError, Sum, from_items
+from jobrunner.client.submit import send
 from jobrunner.spec.load import resolve_settings
 from jobrunner.storage import mounts
-from jobrunner.submission.prepare import make_request, prepare, send
+from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.stores.hdfs_server import BLOCK_BYTES, webhdfs
 
@@ -54,7 +55,7 @@ def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]
     job = Job(map=lambda line: [(f"{line} on {socket.gethostname()}", 1)], reduce=Sum())
     settings = resolve_settings({"input.split_bytes": BLOCK_BYTES})
     # The client would otherwise treat a loopback cluster as a single host.
-    built = prepare(job, make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
+    built = prepare(make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
     handle = send(cluster.client, built)
     handle.wait()
     counts = dict(line.split("\t") for line in handle.results())

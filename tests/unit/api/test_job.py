@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 
 import jobrunner
-from jobrunner import Job, Step, Sum, count_words
+from jobrunner import Input, Job, Step, Sum, count_words
 from jobrunner.errors import SpecError
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.shipping.bundle import open_code
 from jobrunner.shipping.packing.pickling import pack_job
+from jobrunner.testing import run_inline
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -45,7 +47,7 @@ def test_all_public_names_resolve() -> None:
 def test_job_is_immutable() -> None:
     """A job modified after planning would differ from the one that runs."""
     job = Job(map=words, reduce=Sum())
-    assert job == Job(map=words, reduce=Sum()) and job.first == Step(map=words, reduce=Sum())
+    assert job == Job(map=words, reduce=Sum()) and job.graph.stages[0].functions == StageFunctions(words, Sum())
     with pytest.raises(AttributeError):
         job.name = "x"  # type: ignore[misc]
 
@@ -80,12 +82,17 @@ def test_invalid_job_is_rejected_on_construction(arguments: dict[str, Any], line
 
 
 def test_single_step_is_equivalent_to_plain_job() -> None:
-    assert Job(steps=[Step(map=words, reduce=Sum())]).chain == Job(map=words, reduce=Sum()).chain
+    assert Job(steps=[Step(map=words, reduce=Sum())]).graph == Job(map=words, reduce=Sum()).graph
+
+
+def test_map_of_the_only_input_replaces_that_of_the_job() -> None:
+    job = Job(map=words, inputs=[Input("a", map=lambda line: [(line, 0)])])
+    assert run_inline(job, ["a b"]) == [("a b", 0)]
 
 
 def test_functions_round_trip_through_bundle() -> None:
-    bundle = open_code(pack_job(Job(map=words, reduce=Sum())))
-    (step,) = bundle.load()
+    bundle = open_code(pack_job(Job(map=words, reduce=Sum()).graph))
+    step = bundle.load().stages["map"]
     assert list(step.map("a b")) == [("a", 1), ("b", 1)] and step.reduce == Sum() and step.combine is None
     assert bundle.python == f"{sys.version_info.major}.{sys.version_info.minor}"
     assert str(Path(__file__).parents[3]) in bundle.sys_path or str(Path(__file__).parent) in bundle.sys_path
@@ -93,7 +100,7 @@ def test_functions_round_trip_through_bundle() -> None:
 
 def test_lambdas_and_closures_are_supported() -> None:
     least = 2
-    (step,) = open_code(pack_job(Job(map=lambda line: [(line, least)]))).load()
+    step = open_code(pack_job(Job(map=lambda line: [(line, least)]).graph)).load().stages["map"]
     assert step.map("x") == [("x", 2)]
 
 
@@ -106,6 +113,6 @@ def test_pickling_error_names_function_and_variable() -> None:
             yield line, 1
 
     with pytest.raises(SpecError) as caught:
-        pack_job(Job(map=words, reduce=Sum(), combine=holding))
+        pack_job(Job(map=words, reduce=Sum(), combine=holding).graph)
     assert "combine: function " in str(caught.value) and "holding" in str(caught.value)
     assert "refers to 'held'" in str(caught.value) and "lock" in str(caught.value)

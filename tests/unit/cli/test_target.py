@@ -48,19 +48,19 @@ def test_job_loads_from_module(tmp_path: Path) -> None:
     (tmp_path / "pack_of_jobs" / "__init__.py").touch()
     (tmp_path / "pack_of_jobs" / "count.py").write_text(GOOD)
     assert load_target("pack_of_jobs.count").name == "count"
-    assert load_target("pack_of_jobs.count:job").job.first.map("a") == [("a", 3)]
+    assert load_target("pack_of_jobs.count:job").job.graph.first_map("a") == [("a", 3)]
 
 
 def test_job_file_ships_as_it_was_submitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker must run what was submitted, even if the file is changed or deleted before it starts."""
     path = tmp_path / "travelling.py"
     path.write_text(GOOD)
-    bundle = open_code(pack_job(load_target(str(path)).job))
+    bundle = open_code(pack_job(load_target(str(path)).job.graph))
     path.unlink()
     del sys.modules["travelling"]
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
     serve_modules(bundle)
-    (step,) = bundle.load()
+    step = bundle.load().stages["map"]
     assert step.map("a") == [("a", 3)]
     assert bundle.sys_path[0] == str(tmp_path)
 
@@ -69,7 +69,7 @@ def test_shipped_function_keeps_its_file_name(tmp_path: Path) -> None:
     """Otherwise tracebacks would show `<dynamic-code>`, and `replay --pdb` would have no source lines."""
     path = tmp_path / "nested.py"
     path.write_text("from jobrunner import Job\ndef split(line):\n    return lambda: 1 / 0\njob = Job(map=split)\n")
-    (step,) = open_code(pack_job(load_target(str(path)).job)).load()
+    step = open_code(pack_job(load_target(str(path)).job.graph)).load().stages["map"]
     assert step.map.__code__.co_filename == step.map("a").__code__.co_filename == str(path)
 
 

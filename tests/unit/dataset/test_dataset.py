@@ -20,11 +20,11 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset import columnar, grouping, joins
-from jobrunner.graph.workloads import workloads_of
+from jobrunner.planner.workloads import workloads_of
 from jobrunner.resume.submitter.resumption import JobCodeFingerprints
 from jobrunner.shipping.bundle import pickle_code
 from jobrunner.shipping.loading.process_reuse import may_leave_state
-from jobrunner.shipping.packing.pickling import pack_job, snapshot_of, step_codes
+from jobrunner.shipping.packing.pickling import pack_job, snapshot_of
 from jobrunner.storage.blobs import Spools
 
 ORDERS = [
@@ -53,7 +53,7 @@ def write(path: Path, text: str) -> Path:
 
 
 def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
-    return [stage.name for stage in dataset.to_job().stages]
+    return [stage.name for stage in dataset.to_job().graph.stages]
 
 
 @dataclass
@@ -113,7 +113,7 @@ def test_small_local_side_is_broadcast_by_default(tmp_path: Path) -> None:
 def test_stage_functions_do_not_depend_on_lines_or_later_steps() -> None:
     first = jr.read_text("a").map(parse).groupby(is_odd).map_groups(max)
     second = jr.read_text("a").map(parse).groupby(is_odd).map_groups(min).map(str)
-    one, other = (step_codes(dataset.to_job())[0] for dataset in (first, second))
+    one, other = (dataset.to_job().graph.stages[0].functions for dataset in (first, second))
     assert pickle_code(one.map) == pickle_code(other.map)
     assert not may_leave_state([one.map, one.reduce])
 
@@ -147,7 +147,7 @@ def test_class_is_set_up_once_per_slot_and_closed_after_a_limit(tmp_path: Path) 
     scaled = jr.from_items(range(9)).map(Scale()).limit(2)
     result = scaled.write_text(tmp_path / "out", inline=True, mappers=3)
     assert (list(result.results()), result.counters["loads"], result.counters["closes"]) == (["0", "10"], 1, 3)
-    (workload,) = workloads_of(jr.read_text("a").map(parse).map(Scale).to_job())
+    (workload,) = workloads_of(jr.read_text("a").map(parse).map(Scale).to_job().graph)
     assert workload.fills_slots
 
 
@@ -543,7 +543,7 @@ def test_preview_computes_only_what_it_shows() -> None:
 
 def test_resume_sees_a_change_in_exactly_the_stage_that_has_it() -> None:
     def fingerprints(first: Any = lambda n: {"k": n}, key: str = "k", last: Any = lambda row: row) -> list[Any]:
-        job = jr.from_items([1]).map(first).groupby(key).aggregate(n=jr.Count()).map(last).to_job("jsonl")
+        job = jr.from_items([1]).map(first).groupby(key).aggregate(n=jr.Count()).map(last).to_job("jsonl").graph
         snapshot = snapshot_of(job)
         code = pack_job(job, Spools(1 << 20), snapshot=snapshot, bytes_max=1 << 20)
         return [stage.parts for stage in JobCodeFingerprints(job, snapshot, code).stages.values()]

@@ -71,7 +71,7 @@ def read(format: Any, path: Path, *, batches: bool = False) -> list[Any]:
 def plan(tmp_path: Path, format: Any, url: Any) -> Any:
     job = jr.Job(map=str.split, input_format=format)
     settings = resolve_settings({"input.split_bytes": 65_536})
-    return prepare(job, make_request(job, input=url, output=tmp_path / "out"), settings, slots=lambda: 1).plan
+    return prepare(make_request(job, input=url, output=tmp_path / "out"), settings, slots=lambda: 1).plan
 
 
 @pytest.fixture
@@ -154,7 +154,7 @@ def registered(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("registered")
 def test_named_format_ships_with_state_from_splits(tmp_path: Path) -> None:
     job = jr.Job(map=str.split, input_format="stateful")
-    prepare(job, make_request(job, input="db", output=tmp_path / "out"), resolve_settings({}), slots=lambda: 1)
+    prepare(make_request(job, input="db", output=tmp_path / "out"), resolve_settings({}), slots=lambda: 1)
     assert _custom_formats(job)[0].rows == 3
 
 

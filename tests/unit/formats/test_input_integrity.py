@@ -39,7 +39,7 @@ def _in_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 def plan_of(url: str, shape: Any = "text", **settings: object) -> JobPlan:
     job = Job(map=str.split, input_format=shape)
     resolved = resolve_settings({f"input.{key}": value for key, value in settings.items()})
-    built = prepare(job, make_request(job, input=url, output="out"), resolved, slots=lambda: 1, one_host=True)
+    built = prepare(make_request(job, input=url, output="out"), resolved, slots=lambda: 1, one_host=True)
     return decode_plan(encode_plan(built.plan)).with_formats(lambda _, format: load_format(format))
 
 

@@ -182,7 +182,7 @@ def planned(directory: Path, job: Job, settings: dict[str, object]) -> Any:
     for name in LINES_BY_FILE:
         (directory / name).write_text("one\ntwo\n")
     request = make_request(job, input=directory / "*.txt", output=directory / "out", reducers=3)
-    return prepare(job, request, resolve_settings(settings), slots=lambda: 1).plan
+    return prepare(request, resolve_settings(settings), slots=lambda: 1).plan
 
 
 def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -> dict[str, int]:
@@ -191,7 +191,7 @@ def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -
     for ranges in plan.splits:
         with running(Task(ATTEMPT, {}, "/nowhere")) as current:
             split = Split(plan, ranges, current, BadRecords(plan.input))
-            for name, count in MapRunner(split, prepare_map(job.first), current).pairs():
+            for name, count in MapRunner(split, prepare_map(job.graph.stages[0].functions), current).pairs():
                 totals[name] = totals.get(name, 0) + count
     return totals
 

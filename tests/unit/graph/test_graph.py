@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from jobrunner import Count, Fatal, Job, SpecError, Sum, counter
-from jobrunner.api.graph import GraphBuilder
 from jobrunner.functions.context import broadcast
+from jobrunner.graph.builder import GraphBuilder
 from jobrunner.planner.build import BuiltJob, with_locations
 from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.locations import decode_locations
@@ -34,7 +34,7 @@ def collect(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, list[Any]]]:
 
 def planned(job: Job, directory: Path, **options: Any) -> BuiltJob:
     request = make_request(job, output=directory / "out", **options)
-    return prepare(job, request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 2, one_host=True)
+    return prepare(request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 2, one_host=True)
 
 
 def test_join_orders_values_by_parent_then_by_task() -> None:
@@ -42,7 +42,7 @@ def test_join_orders_values_by_parent_then_by_task() -> None:
     first, second = graph.read("first", "a", fields), graph.read("second", "b", fields)
     graph.write(graph.reduce("join", collect, second, first))
     records = [["x 4", "y 3", "x 2", "x 1"], ["x b", "x a"]]
-    assert run_inline(graph.build(), records) == [("x", ["b", "a", "4", "2", "1"]), ("y", ["3"])]
+    assert run_inline(Job.from_graph(graph.build()), records) == [("x", ["b", "a", "4", "2", "1"]), ("y", ["3"])]
 
 
 def test_shared_stage_runs_once_and_reduces_can_follow_each_other() -> None:
@@ -52,7 +52,10 @@ def test_shared_stage_runs_once_and_reduces_can_follow_each_other() -> None:
     graph.write(graph.reduce("both", collect, sums, counts))
     graph.write(sums, "sums")
     counters: dict[str, int] = {}
-    assert sorted(run_inline(graph.build(), ["a b", "b"], counters=counters)) == [("a", [1, 2]), ("b", [2, 4])]
+    assert sorted(run_inline(Job.from_graph(graph.build()), ["a b", "b"], counters=counters)) == [
+        ("a", [1, 2]),
+        ("b", [2, 4]),
+    ]
     assert counters == {"lines": 2}
 
 
@@ -65,14 +68,14 @@ def test_broadcast_gives_whole_parent_to_map_and_reduce() -> None:
         yield key, sum(values) / sum(count for _, count in broadcast("small"))
 
     graph.write(graph.reduce("share", share, large, broadcasts=[small]))
-    assert run_inline(graph.build(), [["a b c", "b"], ["b", "c"]]) == [("b", 0.5), ("c", 0.25)]
+    assert run_inline(Job.from_graph(graph.build()), [["a b c", "b"], ["b", "c"]]) == [("b", 0.5), ("c", 0.25)]
 
 
 def test_reading_undeclared_broadcast_fails() -> None:
     graph = GraphBuilder()
     graph.write(graph.read("large", "a", lambda line: broadcast("small")))
     with pytest.raises(Fatal, match="broadcast: found 'small'"):
-        run_inline(graph.build(), ["a"])
+        run_inline(Job.from_graph(graph.build()), ["a"])
 
 
 def test_stages_that_write_one_output_number_its_parts_consecutively(tmp_path: Path) -> None:
@@ -80,7 +83,7 @@ def test_stages_that_write_one_output_number_its_parts_consecutively(tmp_path: P
     for name, output in (("a", "main"), ("empty", "side"), ("b", "main")):
         (tmp_path / name).write_text("" if name == "empty" else "x\n")
         graph.write(graph.read(name, tmp_path / name, words), output)
-    plan = planned(graph.build(), tmp_path).plan
+    plan = planned(Job.from_graph(graph.build()), tmp_path).plan
     assert [(one.first_split, one.first_partition, one.first_part) for one in plan.stages] == [
         (0, 0, 0), (1, 1, 0), (2, 2, 1),
     ]  # fmt: skip
@@ -102,14 +105,14 @@ def test_chain_is_recognized_by_its_shape(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("x\n")
     graph = GraphBuilder()
     graph.write(graph.reduce("sums", Sum(), graph.read("words", tmp_path / "a", words)))
-    assert is_chain(planned(graph.build(), tmp_path).submit.stages)
+    assert is_chain(planned(Job.from_graph(graph.build()), tmp_path).submit.stages)
 
 
 def test_input_argument_is_refused_with_several_reading_stages(tmp_path: Path) -> None:
     graph = GraphBuilder()
     graph.write(graph.reduce("sums", Sum(), graph.read("a", "a", words), graph.read("b", "b", words)))
     with pytest.raises(SpecError, match="input: found c"):
-        planned(graph.build(), tmp_path, input="c")
+        planned(Job.from_graph(graph.build()), tmp_path, input="c")
 
 
 @pytest.mark.parametrize(
@@ -132,7 +135,7 @@ def test_error_names_invalid_part_of_graph(mistake: Callable[[GraphBuilder], obj
         graph = GraphBuilder()
         graph.write(graph.read("source", "a", words))
         mistake(graph)
-        run_inline(graph.build(), ["a"])
+        run_inline(Job.from_graph(graph.build()), ["a"])
 
     with pytest.raises(SpecError, match=message):
         build_and_run()

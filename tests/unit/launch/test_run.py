@@ -103,7 +103,7 @@ def preforked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePreforked:
 def built(tmp_path: Path) -> BuiltJob:
     (tmp_path / "in.txt").write_text("a\n")
     request = make_request(JOB, input=tmp_path / "in.txt", output=tmp_path / "out")
-    return prepare(JOB, request, Settings(), slots=lambda: 2)
+    return prepare(request, Settings(), slots=lambda: 2)
 
 
 def run(preforked: FakePreforked, built: BuiltJob, **more: Any) -> Outcome:

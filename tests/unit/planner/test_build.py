@@ -1,4 +1,4 @@
-"""Building a plan and a SubmitJob from a JobSpec and a listing."""
+"""Building a plan and a SubmitJob from a request and a listing."""
 
 import msgspec
 import pytest
@@ -7,14 +7,14 @@ from jobrunner import Job, Step, Sum
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import job_id_from_number
-from jobrunner.planner.build import BuiltJob, build_job
+from jobrunner.planner.build import BuiltJob, Code, Shuffling, build_job, build_plan
 from jobrunner.planner.plan import blob_hash, decode_plan
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import SplitRule, TaskKind
-from jobrunner.spec.job import job_spec
 from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
+from jobrunner.submission.prepare import make_request
 from tests.support.splits import division_of
 from tests.support.stage_graphs import one_to_one_from, shuffle_from
 
@@ -30,30 +30,14 @@ def built(
     slots: int = 0,
 ) -> BuiltJob:
     reduce = Sum() if foldable else max
-    spec = job_spec(
-        {
-            "job": job_id_from_number(9),
-            "name": "n",
-            "inputs": ("in",),
-            "output": "out",
-            "reducers": reducers,
-            "stages": Job(steps=steps or [Step(map=len, reduce=reduce if reducers else None)]).stages,
-            "params": {"b": "2", "a": "1"},
-        }
-    )
+    job = Job(steps=steps or [Step(map=len, reduce=reduce if reducers else None)], name="n")
+    params = {"b": "2", "a": "1"}
+    request = make_request(job, input="in", output="out", params=params, job_id=job_id_from_number(9), user="u")
     files = [InputFile(f"file:///in/{index}", size, 1) for index, size in enumerate(sizes)]
     settings = settings or Settings(input=InputSection(split_bytes=100))
-    return build_job(
-        spec,
-        division_of(files, settings.input),
-        settings,
-        code=code,
-        target=OutputTarget("/data/out"),
-        hash_version=1,
-        submitted_ms=5,
-        user="u",
-        slots=slots,
-    )
+    division = division_of(files, settings.input)
+    plan = build_plan(request, settings, OutputTarget("/data/out"), division, Code(code), Shuffling(reducers))
+    return build_job(request, settings, plan, Code(code), slots=slots, shown_sources=(), submitted_ms=5)
 
 
 def test_stages_are_named_map_and_reduce() -> None:
@@ -86,7 +70,6 @@ def test_steps_are_chained_and_last_one_is_final() -> None:
     shuffles = [stage.shuffle for stage in job.plan.stages if stage.kind is TaskKind.MAP]
     assert [shuffle.reducers for shuffle in shuffles] == [1, 2, 2, 0]
     assert [shuffle.sort_values for shuffle in shuffles] == [False, False, True, False]
-    assert [stage.step for stage in job.plan.stages] == [0, 1, 1, 2, 2, 3]
 
 
 def test_blobs_match_hashes_in_submit() -> None:

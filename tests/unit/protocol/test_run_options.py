@@ -25,7 +25,7 @@ from jobrunner.protocol.run_options import (
     typed,
 )
 from jobrunner.protocol.values import Priority
-from jobrunner.submission.prepare import make_request, validate
+from jobrunner.submission.prepare import make_request
 from jobrunner.web.api.routes import from_body
 from jobrunner.web.api.submission import SubmitBody, submit_arguments
 from tests.support.cli_fakes import FakeMasters, invoke, masters  # noqa: F401 - a fixture
@@ -162,4 +162,4 @@ def test_error_names_invalid_option(name: str, value: object) -> None:
 @pytest.mark.parametrize(("name", "value"), [("name", "a\udcff"), ("slots_max", 1 << 64)])
 def test_error_names_unserializable_option(name: str, value: Any) -> None:
     with pytest.raises(SpecError, match=f"^{name}: found"):
-        validate(JOB, make_request(JOB, input="in", output="out", **{name: value}))
+        make_request(JOB, input="in", output="out", **{name: value})

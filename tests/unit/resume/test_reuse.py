@@ -626,7 +626,8 @@ def test_total_order_keeps_its_cut_points(project: Project) -> None:
 
 
 GRAPH = """
-from jobrunner.api.graph import GraphBuilder
+from jobrunner import Job
+from jobrunner.graph.builder import GraphBuilder
 from jobrunner.functions.context import broadcast
 
 
@@ -650,7 +651,7 @@ graph = GraphBuilder()
 small = graph.read("small", "in/0.txt", left)
 joined = graph.reduce("join", join, graph.read("a", "in", left), graph.read("b", "in", right), broadcasts=[small])
 graph.write(graph.map("last", last, joined))
-job = graph.build()
+job = Job.from_graph(graph.build())
 """
 
 

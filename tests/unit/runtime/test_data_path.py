@@ -21,6 +21,7 @@ from jobrunner.formats.textual.text import Text, TextWriter
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan
 from jobrunner.protocol.values import Share, TaskKind
@@ -28,7 +29,6 @@ from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs
 from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_merge, run_reduce
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import OutputSection
 from tests.support.shuffle_pipeline import key_order, model
@@ -111,9 +111,9 @@ class Case:
             OutputPlan("", "error", Text(), ".txt"),
             InputPlan(Text(), errors="strict", line_bytes_max=1 << 20),
         )
-        maps = StagePlan(StageName("map"), TaskKind.MAP, len(splits), not self.reducers, step=0, shuffle=shuffle)
+        maps = StagePlan(StageName("map"), TaskKind.MAP, len(splits), not self.reducers, shuffle=shuffle)
         reduces = StagePlan(
-            StageName("reduce"), TaskKind.REDUCE, self.reducers, True, shuffle_from(maps.name), step=0, shuffle=shuffle
+            StageName("reduce"), TaskKind.REDUCE, self.reducers, True, shuffle_from(maps.name), shuffle=shuffle
         )
         return JobPlan(
             JobId("j-x"), output, inputs, OutputSection(), "test", Hash(""), {}, Splits.pack(splits), [maps, reduces],
@@ -122,7 +122,7 @@ class Case:
 
     def run(self) -> None:
         """Run all tasks, splitting some partitions of built-in reducers."""
-        plan, code = self.plan(), StepCode(self.form(), self.reduce)
+        plan, code = self.plan(), StageFunctions(self.form(), self.reduce)
 
         def attempt(function: Any, kind: TaskKind, number: int, reads: str = "", **how: Any) -> Any:
             self._token += 1

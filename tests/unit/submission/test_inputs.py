@@ -48,8 +48,8 @@ def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
     """The two sides of a join rarely have the same format."""
     job = joined(shop)
     settings = Settings(input=InputSection(split_bytes=1 << 20))
-    built = prepare(job, make_request(job, output=shop / "out"), settings, slots=lambda: 1)
-    (code,) = open_code(built.blobs[built.plan.code]).load()
+    built = prepare(make_request(job, output=shop / "out"), settings, slots=lambda: 1)
+    code = open_code(built.blobs[built.plan.code]).load().stages["map"]
     pairs = []
     for partition, ranges in enumerate(built.plan.splits):
         function = code.for_source(built.plan.source_of(partition)).map
@@ -76,7 +76,7 @@ def test_all_missing_inputs_are_reported_together(shop: Path) -> None:
     """This holds even if they belong to different inputs."""
     job = Job(inputs=[Input(shop / "a", map=orders), Input([shop / "b", shop / "orders"], "csv", map=orders)])
     with pytest.raises(SpecError, match=r"/a: No such file or directory; .*/b: No such file or directory"):
-        prepare(job, make_request(job, output=shop / "out"), Settings(), slots=lambda: 1)
+        prepare(make_request(job, output=shop / "out"), Settings(), slots=lambda: 1)
 
 
 @pytest.mark.parametrize(

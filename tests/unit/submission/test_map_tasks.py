@@ -54,7 +54,7 @@ class Model:
 
 def tasks_of(job: Job, *, batches: bool = False, sets: Any = None, **options: Any) -> list[list[Any]]:
     """Plan a job for 8 slots, and return the records of each map task."""
-    built = prepare(job, make_request(job, output="out", **options), resolve_settings(sets), slots=lambda: 8)
+    built = prepare(make_request(job, output="out", **options), resolve_settings(sets), slots=lambda: 8)
     plan, found = built.plan, []
     for number, ranges in enumerate(plan.splits):
         arguments = plan.sources[plan.source_of(number)], plan.inputs, ranges, {}
@@ -114,7 +114,7 @@ def test_divided_file_reports_each_bad_record_once() -> None:
     Path("in").write_text("1\n{\n2\n3\n}\n4\n")
     job = Job(map=plain, input_format="jsonl")
     settings = resolve_settings({"input.bad_records": "skip"})
-    plan = prepare(job, make_request(job, input="in", output="out", mappers=4), settings, slots=lambda: 1).plan
+    plan = prepare(make_request(job, input="in", output="out", mappers=4), settings, slots=lambda: 1).plan
     skipped, found = [], []
     for (file_range,) in plan.splits:
         reader = open_file_range(plan.input, plan.inputs, file_range, {}, lambda at, *_: skipped.append(at.offset))

@@ -24,7 +24,7 @@ def splits(directory: Path, job: Job, size: int, slots: int, settings: Settings 
     path.touch()
     os.truncate(path, size * MIB)
     request = make_request(job, input=[str(path)], output=directory / "out", reducers=2)
-    return len(prepare(job, request, settings or Settings(), slots=lambda: slots).plan.splits)
+    return len(prepare(request, settings or Settings(), slots=lambda: slots).plan.splits)
 
 
 @pytest.mark.parametrize(

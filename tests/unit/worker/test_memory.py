@@ -13,10 +13,10 @@ import pytest
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner import param
 from jobrunner.functions.reducers import Sum
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Failed, MapDone
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.system.portable import machine_bytes
 from jobrunner.worker import resources
 from jobrunner.worker.process.forkserver import ForkServerHandle
@@ -91,20 +91,20 @@ def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server, slots=1) as cluster:
-            job = cluster.job(StepCode(hoards, Sum()), ["good\nbad\n"], memory_bytes=limit)
+            job = cluster.job(StageFunctions(hoards, Sum()), ["good\nbad\n"], memory_bytes=limit)
             report = await _end(cluster, job)
             assert report.cause is EndCause.MEMORY, report
             assert f"{limit} bytes (attempt.memory_bytes" in report.message
             assert report.position is not None and report.position.offset == 5
             assert "in hoards" in report.traceback
             child = cluster.job(
-                StepCode(hoards_in_a_child, Sum()), ["line\n"], memory_bytes=limit, params={"limit": str(limit)}
+                StageFunctions(hoards_in_a_child, Sum()), ["line\n"], memory_bytes=limit, params={"limit": str(limit)}
             )
             assert (await _end(cluster, child)).cause is EndCause.MEMORY
-            stubborn = cluster.job(StepCode(hoards_stubbornly, Sum()), ["line\n"], memory_bytes=limit)
+            stubborn = cluster.job(StageFunctions(hoards_stubbornly, Sum()), ["line\n"], memory_bytes=limit)
             report = await _end(cluster, stubborn)
             assert report.cause is EndCause.MEMORY and "attempt.memory_bytes" in report.message, report
-            good = cluster.job(StepCode(many, Sum()), ["fine\n"], memory_bytes=limit)
+            good = cluster.job(StageFunctions(many, Sum()), ["fine\n"], memory_bytes=limit)
             assert isinstance(await cluster.master.do(good, TaskKind.MAP), MapDone)
 
     asyncio.run(main())
@@ -117,7 +117,7 @@ def test_freed_memory_does_not_count_toward_limit(tmp_path: Path, fork_server: F
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server, slots=1) as cluster:
-            job = cluster.job(StepCode(frees, Sum()), ["line\n"], memory_bytes=limit)
+            job = cluster.job(StageFunctions(frees, Sum()), ["line\n"], memory_bytes=limit)
             assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
 
     asyncio.run(main())
@@ -131,7 +131,7 @@ def test_memory_error_in_reduce_names_key(tmp_path: Path, fork_server: ForkServe
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server, slots=1) as cluster:
-            job = cluster.job(StepCode(many, hoards_values), ["a\n"], memory_bytes=limit)
+            job = cluster.job(StageFunctions(many, hoards_values), ["a\n"], memory_bytes=limit)
             await cluster.master.do(job, TaskKind.SETUP)
             assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
             report = await _end(cluster, job, TaskKind.REDUCE)

@@ -6,7 +6,7 @@ import pytest
 
 from jobrunner.api.job import Job
 from jobrunner.errors import SpecError
-from jobrunner.graph.definition import read_resource_request
+from jobrunner.graph.limits import read_resource_request
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import AttemptSize, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start

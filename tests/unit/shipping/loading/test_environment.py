@@ -23,7 +23,7 @@ def test_requirements_files_are_inlined_with_local_packages(tmp_path: Path, monk
     (tmp_path / "more" / "own-1.0-py3-none-any.whl").write_bytes(b"wheel")
     (tmp_path / "more" / "base.txt").write_text("b==2 \\\n --hash=x\nown-1.0-py3-none-any.whl[all]\n")
     (tmp_path / "all.txt").write_text("# ours\na>=1  # why\n\n-r more/base.txt\nc @ https://host/c.whl#sha256=1\n")
-    found = read_requirements(Job(map=str.split, requirements="all.txt"))
+    found = read_requirements(Job(map=str.split, requirements="all.txt").graph)
     lines = ["a>=1", "b==2   --hash=x", "./own-1.0-py3-none-any.whl[all]", "c @ https://host/c.whl#sha256=1"]
     assert found.text.splitlines() == lines
     assert [(package.name, package.data) for package in found.packages] == [("own-1.0-py3-none-any.whl", b"wheel")]
@@ -46,12 +46,12 @@ def test_requirements_that_cannot_be_installed_are_rejected(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "loop.txt").write_text("-r loop.txt")
     with pytest.raises(SpecError, match=line):
-        read_requirements(Job(map=str.split, requirements=lines))
+        read_requirements(Job(map=str.split, requirements=lines).graph)
 
 
 def test_jobrunner_is_never_installed_by_name(tmp_path: Path) -> None:
     """Neither as a requirement, nor as a requirement's dependency on a worker that runs from PYTHONPATH."""
-    assert read_requirements(Job(map=str.split, requirements=["jobrunner>=0", "a"])).text == "a"
+    assert read_requirements(Job(map=str.split, requirements=["jobrunner>=0", "a"]).graph).text == "a"
     version = environment._declare_jobrunner(tmp_path, [])
     assert [one.version for one in distributions(name="jobrunner", path=[str(tmp_path)])] == [version]
     with pytest.raises(SpecError, match="unrelated project"):

@@ -34,7 +34,7 @@ def bundle_of(job: str, **files: str) -> Bundle:
         path = Path(*name.split("__")).with_suffix(".py")
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)
-    return open_code(pack_job(load_target("the_job.py").job))
+    return open_code(pack_job(load_target("the_job.py").job.graph))
 
 
 def names(bundle: Bundle) -> set[str]:
@@ -95,7 +95,7 @@ def test_worker_imports_and_reports_submitted_source() -> None:
         Path(f"{name}.py").write_text("# new")
         del sys.modules[name]
     serve_modules(found)
-    (step,) = found.load()
+    step = found.load().stages["map"]
     with pytest.raises(ZeroDivisionError) as caught:
         step.map("a")
     text = "".join(traceback.format_exception(caught.value))
@@ -138,7 +138,7 @@ def test_wrapped_functions_are_rebuilt_if_import_does_not_define_them() -> None:
     found = bundle_of(WRAPPED)
     del sys.modules["the_job"]
     Path("the_job.py").write_text("")
-    (step,) = found.load()
+    step = found.load().stages["map"]
     assert step.map("") == [
         *(34, "int", "other", "int", "shop", 8, "thing", "text", 7),
         {"maxsize": 7, "typed": False},
@@ -151,5 +151,5 @@ def test_cached_function_of_installed_module_is_pickled_by_reference() -> None:
     found = bundle_of("from fnmatch import _compile_pattern as find\ndef work(line): return find")
     from fnmatch import _compile_pattern  # type: ignore[attr-defined]
 
-    (step,) = found.load()
+    step = found.load().stages["map"]
     assert step.map("") is _compile_pattern

@@ -25,7 +25,9 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def names(*files: str) -> list[str]:
-    return [file.name for file in read_side_files(Job(map=str.split, files=files), Spools(1 << 20), bytes_max=1000)]
+    return [
+        file.name for file in read_side_files(Job(map=str.split, files=files).graph, Spools(1 << 20), bytes_max=1000)
+    ]
 
 
 def test_file_keeps_its_name_unless_renamed() -> None:
@@ -57,7 +59,9 @@ def test_large_files_and_archives_stay_out_of_bundle() -> None:
     with zipfile.ZipFile("packed.zip", "w") as archive:
         archive.write("noise")
     spools = Spools(1 << 20)
-    bundle = pack_job(Job(map=str.split, files=["data", "noise"], archives=["packed.zip"]), spools, bytes_max=65_536)
+    bundle = pack_job(
+        Job(map=str.split, files=["data", "noise"], archives=["packed.zip"]).graph, spools, bytes_max=65_536
+    )
     os.unlink("noise")
     with files_here(open_code(bundle).files):
         assert Path("noise").read_bytes() == Path("packed.zip/noise").read_bytes() == noise

@@ -15,6 +15,7 @@ from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.errors import SpecError
 from jobrunner.functions.context import counter, param, task
 from jobrunner.functions.reducers import Count, Each, Sum
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import SessionId
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -29,7 +30,6 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.worker.core import slots
 from jobrunner.worker.daemon import agent
 from jobrunner.worker.process import pool
@@ -54,7 +54,7 @@ def test_word_count_from_setup_to_output(tmp_path: Path, fork_server: ForkServer
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            job = cluster.job(StepCode(words, Sum()), ["b a\na\n", "c a b\n"], reducers=2)
+            job = cluster.job(StageFunctions(words, Sum()), ["b a\na\n", "c a b\n"], reducers=2)
             set_up = await master.do(job, TaskKind.SETUP)
             assert isinstance(set_up, CommitTaskDone) and set_up.outcome == "done"
             maps = await asyncio.gather(master.do(job, TaskKind.MAP, 0), master.do(job, TaskKind.MAP, 1))
@@ -154,7 +154,7 @@ def test_user_code_failure_is_reported_with_its_cause(
     async def main() -> None:
         async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             options = {"timeout_ms": 300} if function is hangs else {}
-            job = cluster.job(StepCode(function, Sum()), ["good\nbad\n"], **options)
+            job = cluster.job(StageFunctions(function, Sum()), ["good\nbad\n"], **options)
             report = failed(await cluster.master.do(job, TaskKind.MAP))
             assert report.cause is cause, report
             assert words in report.message
@@ -164,7 +164,7 @@ def test_user_code_failure_is_reported_with_its_cause(
                 assert cluster.log(report, "traceback").decode() == report.traceback
             if function is segfaults:
                 assert "Segmentation fault" in report.tail
-            good = cluster.job(StepCode(raises, Sum()), ["fine\n"])
+            good = cluster.job(StageFunctions(raises, Sum()), ["fine\n"])
             assert isinstance(await cluster.master.do(good, TaskKind.MAP), MapDone)
 
     asyncio.run(main())
@@ -181,7 +181,7 @@ def test_large_output_is_truncated_and_tail_is_reported(tmp_path: Path, fork_ser
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(shouts, Sum()), ["a\n"], log_bytes_max=5_000, tail_bytes_max=2_000)
+            job = cluster.job(StageFunctions(shouts, Sum()), ["a\n"], log_bytes_max=5_000, tail_bytes_max=2_000)
             report = failed(await cluster.master.do(job, TaskKind.MAP))
             assert report.tail.endswith("xxx\nthe end\n") and len(report.tail) == 2_000
             await until(lambda: b"more bytes dropped" in cluster.log(report), "the last line of the log")
@@ -203,7 +203,7 @@ def test_logs_are_served(tmp_path: Path, fork_server: ForkServerHandle) -> None:
         from jobrunner.rpc.dialing import fetch, new_session
 
         async with Cluster(tmp_path, fork_server) as cluster:
-            done = await cluster.master.do(cluster.job(StepCode(prints, Sum()), ["a\nb\n"]), TaskKind.MAP)
+            done = await cluster.master.do(cluster.job(StageFunctions(prints, Sum()), ["a\nb\n"]), TaskKind.MAP)
             session, stranger = new_session("secret"), new_session("wrong")
             try:
                 address = cluster.agent.address
@@ -241,7 +241,7 @@ def test_job_with_state_params_and_counters(tmp_path: Path, fork_server: ForkSer
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(Longest), ["aa\nb\ncccc\n", "d\n"], reducers=0, params={"least": "1"})
+            job = cluster.job(StageFunctions(Longest), ["aa\nb\ncccc\n", "d\n"], reducers=0, params={"least": "1"})
             await cluster.master.do(job, TaskKind.SETUP)
             ends = [await cluster.master.do(job, TaskKind.MAP, number) for number in (0, 1)]
             assert [sealed_text(job, end) for end in ends] == ["cccc\t0\n", "\t1\n"]
@@ -259,7 +259,7 @@ def test_count_accepts_bare_keys_and_pairs(tmp_path: Path, fork_server: ForkServ
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(keys, Count()), ["a\na\n"])
+            job = cluster.job(StageFunctions(keys, Count()), ["a\na\n"])
             await cluster.master.do(job, TaskKind.SETUP)
             await cluster.master.do(job, TaskKind.MAP)
             done = await cluster.master.do(job, TaskKind.REDUCE, version=1)
@@ -338,7 +338,7 @@ def test_tiny_job_uses_spare_slot_and_gets_more_on_demand(tmp_path: Path, fork_s
             waiting = await until(
                 lambda: len(found := children(fork_server.pid)) > waits and found, "the spare processes"
             )
-            step = StepCode(ByName("loud_jobs"), meet)
+            step = StageFunctions(ByName("loud_jobs"), meet)
             job = cluster.job(step, ["a\nb\n"], reducers=2, sys_path=[str(tmp_path)])
             await cluster.master.do(job, TaskKind.SETUP)
             await cluster.master.do(job, TaskKind.MAP)
@@ -372,7 +372,7 @@ def test_tiny_jobs_with_same_code_share_slot(
         async with Cluster(tmp_path, fork_server) as cluster:
             found = []
             for name in ("one", "two", "three"):
-                job = cluster.job(StepCode(function, Each()), ["a\n"], params={"name": name})
+                job = cluster.job(StageFunctions(function, Each()), ["a\n"], params={"name": name})
                 for kind in (TaskKind.SETUP, TaskKind.MAP):
                     await cluster.master.do(job, kind)
                 found.append(sealed_text(job, await cluster.master.do(job, TaskKind.REDUCE)).split())
@@ -394,7 +394,7 @@ def test_setup_of_many_jobs_starts_few_processes(
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            jobs = [cluster.job(StepCode(words, Sum()), ["a\n"]) for _ in range(12)]
+            jobs = [cluster.job(StageFunctions(words, Sum()), ["a\n"]) for _ in range(12)]
             await asyncio.gather(*(cluster.master.do(job, TaskKind.SETUP) for job in jobs))
             assert isinstance(await cluster.master.do(jobs[-1], TaskKind.MAP), MapDone)
             steps, waiting = 2, 2
@@ -419,9 +419,9 @@ def test_slow_import_runs_once_for_all_later_slots(tmp_path: Path, fork_server: 
     asyncio.run(main())
 
 
-def _step_of(module: str) -> StepCode:
+def _step_of(module: str) -> StageFunctions:
     """Return a step whose map refers to a module's `words` by name, without importing the module."""
-    return StepCode(ByName(module), Sum())
+    return StageFunctions(ByName(module), Sum())
 
 
 class ByName:
@@ -460,7 +460,7 @@ def test_stopped_attempt_is_killed_with_its_children(tmp_path: Path, fork_server
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             params = {"pids": str(tmp_path / "pids")}
-            job = cluster.job(StepCode(leaves_a_child, Sum()), ["a\n"], params=params)
+            job = cluster.job(StageFunctions(leaves_a_child, Sum()), ["a\n"], params=params)
             start = job.start(cluster.master.token(), TaskKind.MAP)
             cluster.master.instruct(start)
             pids = await _pids(tmp_path / "pids")
@@ -487,7 +487,7 @@ def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, f
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             reading = tmp_path / "reading"
-            job = cluster.job(StepCode(words, hangs_in_reduce), ["a\n"], params={"reading": str(reading)})
+            job = cluster.job(StageFunctions(words, hangs_in_reduce), ["a\n"], params={"reading": str(reading)})
             await master.do(job, TaskKind.SETUP)
             await master.do(job, TaskKind.MAP)
             master.heartbeat_ms = 60_000
@@ -510,7 +510,7 @@ def test_paginated_responses_are_joined(tmp_path: Path, fork_server: ForkServerH
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             master.page_rows = 1
-            job = cluster.job(StepCode(words, Sum()), ["a\n", "b\n", "a c\n"], reducers=2)
+            job = cluster.job(StageFunctions(words, Sum()), ["a\n", "b\n", "a c\n"], reducers=2)
             await master.do(job, TaskKind.SETUP)
             for number in range(3):
                 await master.do(job, TaskKind.MAP, number)
@@ -530,7 +530,7 @@ def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, fork_server: Fork
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
             master.piggybacks = piggybacks
-            job = cluster.job(StepCode(words, Sum()), ["b a\na\n"])
+            job = cluster.job(StageFunctions(words, Sum()), ["b a\na\n"])
             await master.do(job, TaskKind.SETUP)
             await master.do(job, TaskKind.MAP)
             assert sealed_text(job, await master.do(job, TaskKind.REDUCE, version=1)) == "a\t2\nb\t1\n"
@@ -554,7 +554,7 @@ def test_preparation_error_fails_attempt(
                 raise SpecError("does not fit a frame")
 
             monkeypatch.setattr(master, "_map_outputs", refuses)
-            job = cluster.job(StepCode(words, Sum()), ["a\n"])
+            job = cluster.job(StageFunctions(words, Sum()), ["a\n"])
             ended = await master.do(job, TaskKind.REDUCE, version=1)
             assert isinstance(ended, Failed)
             assert (ended.cause, ended.message) == (EndCause.STORAGE, "does not fit a frame")
@@ -568,7 +568,7 @@ def test_blocks_are_offered_before_first_heartbeat(tmp_path: Path, fork_server: 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            await master.do(cluster.job(StepCode(words, Sum()), ["a\n"]), TaskKind.MAP)
+            await master.do(cluster.job(StageFunctions(words, Sum()), ["a\n"]), TaskKind.MAP)
             master.session_over = True
             await until(lambda: master.offered, "an offer")
             assert not [beat for beat in master.beats_at_offer if beat.session == master.session]
@@ -585,7 +585,7 @@ def test_job_that_finished_while_worker_was_lost_is_forgotten(
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            job = cluster.job(StepCode(words, Sum()), ["a\n"], brings_files=True)
+            job = cluster.job(StageFunctions(words, Sum()), ["a\n"], brings_files=True)
             await master.do(job, TaskKind.MAP)
             master.keep, master.session_over = keep, True
             beats = len(master.beats)
@@ -604,7 +604,7 @@ def test_blobs_of_setup_only_job_are_deleted_after_session_expiry(
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master, blobs = cluster.master, tmp_path / "worker-1" / "blobs"
-            await master.do(cluster.job(StepCode(words, Sum()), ["a\n"]), TaskKind.SETUP)
+            await master.do(cluster.job(StageFunctions(words, Sum()), ["a\n"]), TaskKind.SETUP)
             await until(lambda: len(list(blobs.iterdir())) == 2, "its plan and code")
             master.session_over = True
             await until(lambda: not list(blobs.iterdir()), "its blobs to be deleted")
@@ -617,7 +617,7 @@ def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, fork_server: 
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(words, Sum()), ["a b\n"])
+            job = cluster.job(StageFunctions(words, Sum()), ["a b\n"])
             start = job.start(cluster.master.token(), TaskKind.MAP)
             cluster.master.instruct(start)
             cluster.master.mute = True
@@ -637,8 +637,8 @@ def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master, params = cluster.master, {"pids": str(tmp_path / "pids")}
-            done = await master.do(cluster.job(StepCode(words, Sum()), ["a b\n"]), TaskKind.MAP)
-            endless = cluster.job(StepCode(leaves_a_child, Sum()), ["a\n"], params=params)
+            done = await master.do(cluster.job(StageFunctions(words, Sum()), ["a b\n"]), TaskKind.MAP)
+            endless = cluster.job(StageFunctions(leaves_a_child, Sum()), ["a\n"], params=params)
             master.instruct(endless.start(master.token(), TaskKind.MAP))
             pids = await _pids(tmp_path / "pids")
             master.session_over = True
@@ -649,7 +649,7 @@ def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
             assert isinstance(done, MapDone) and done.counters["input.records"] == 1
             found = [(block.token, block.counters) for block in master.offered[0].blocks]
             assert found == [(done.token, done.counters)]
-            again = cluster.job(StepCode(words, Sum()), ["c\n"])
+            again = cluster.job(StageFunctions(words, Sum()), ["c\n"])
             assert isinstance(await master.do(again, TaskKind.MAP), MapDone)
 
     asyncio.run(main())
@@ -661,7 +661,7 @@ def test_loser_files_are_deleted_and_winner_files_kept(tmp_path: Path, fork_serv
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            job = cluster.job(StepCode(words), ["a b\n"], reducers=0)
+            job = cluster.job(StageFunctions(words), ["a b\n"], reducers=0)
             await master.do(job, TaskKind.SETUP)
             master.verdict = lambda _: Verdict.WON
             winner = await master.do(job, TaskKind.MAP)
@@ -679,7 +679,7 @@ def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, fork_server: For
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(words, Sum()), ["a b\n"])
+            job = cluster.job(StageFunctions(words, Sum()), ["a b\n"])
             await cluster.master.do(job, TaskKind.MAP)
             root = tmp_path / "worker-1"
             assert any((root / "blocks" / job.id).rglob("*.jrb")) and any((root / "blobs").iterdir())
@@ -697,7 +697,7 @@ def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, fork
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            job = cluster.job(StepCode(words, Sum()), ["a\n"])
+            job = cluster.job(StageFunctions(words, Sum()), ["a\n"])
             await master.do(job, TaskKind.SETUP)
             done = await master.do(job, TaskKind.MAP)
             master.lost_owner = BlockOwner(SessionId(1), "f" * 32, "127.0.0.1:1")
@@ -716,7 +716,7 @@ def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, fork_server:
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(words), ["a\n"], reducers=0)
+            job = cluster.job(StageFunctions(words), ["a\n"], reducers=0)
             await cluster.master.do(job, TaskKind.SETUP)
             job.output.write_text("in the way")
             report = await cluster.master.do(job, TaskKind.PUBLISH)
@@ -733,7 +733,7 @@ def test_late_setup_leaves_no_staging_directory(
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(words), ["a\n"], reducers=0)
+            job = cluster.job(StageFunctions(words), ["a\n"], reducers=0)
             cluster.master.verdict, cluster.master.cleaned_up = (lambda _: Verdict.GONE), cleaned_up
             await cluster.master.do(job, TaskKind.SETUP)
             stage = job.output.parent / f".{job.output.name}.jr-{job.id}"
@@ -750,7 +750,7 @@ def test_late_setup_leaves_no_staging_directory_if_its_job_is_forgotten_first(
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(words), ["a\n"], reducers=0)
+            job = cluster.job(StageFunctions(words), ["a\n"], reducers=0)
 
             def forget_first(report: Ended) -> Verdict:
                 cluster.master.instruct(Forget(job.id))
@@ -772,7 +772,7 @@ def test_setup_that_is_killed_late_leaves_no_staging_directory(
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StepCode(words), ["a\n"], reducers=0)
+            job = cluster.job(StageFunctions(words), ["a\n"], reducers=0)
             staging = Path(staging_paths(str(job.output), job.id).staging)
             start = job.start(cluster.master.token(), TaskKind.SETUP)
             killed = []

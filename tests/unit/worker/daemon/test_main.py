@@ -15,10 +15,10 @@ import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, s
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.functions.context import param, task
 from jobrunner.functions.reducers import Sum
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone
 from jobrunner.rpc.server import bind
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.worker.daemon.agent import run_worker_process
 from jobrunner.worker.process.forkserver import start_fork_server
 from tests.support.worker_fakes import FakeJob, FakeMaster, agent_config, alive, until
@@ -93,7 +93,7 @@ def endless(line: str) -> Any:
 
 async def start_endless(master: FakeMaster, root: Path, *, maps: int = 1) -> list[int]:
     """Start an endless map and return its pids. With more than one map, the job gets a fork server."""
-    job = master.add(FakeJob(root, StepCode(endless, Sum()), ["a\n"] * maps, params={"pids": str(root / "pids")}))
+    job = master.add(FakeJob(root, StageFunctions(endless, Sum()), ["a\n"] * maps, params={"pids": str(root / "pids")}))
     master.instruct(job.start(master.token(), TaskKind.MAP))
     await until((root / "pids").exists, "the slot's pids")
     return [int(word) for word in (root / "pids").read_text().split()]
@@ -151,7 +151,7 @@ def test_resumed_worker_learns_that_session_expired(worker: Worker) -> None:
         await until(lambda: len(master.registered) == 2, "a new registration")
         slot, _, child, stray = pids
         await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "the attempt's processes to exit")
-        job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"]))
+        job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"]))
         assert isinstance(await master.do(job, TaskKind.MAP), MapDone)
 
     worker.run(test)
@@ -165,7 +165,7 @@ def test_job_fork_server_death_fails_attempts_and_is_recovered(worker: Worker) -
         os.kill(fork_server, signal.SIGKILL)
         await until(lambda: master.ended, "the attempt to finish")
         await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "its children to exit")
-        job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"]))
+        job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"]))
         assert isinstance(await master.do(job, TaskKind.MAP), MapDone)
 
     worker.run(test)
@@ -191,7 +191,7 @@ def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
         for pid in waiting:
             os.kill(pid, signal.SIGKILL)
         await until(lambda: not any(map(alive, waiting)), "the killed processes to exit")
-        job = master.add(FakeJob(worker.root, StepCode(lambda line: [(line, 1)], Sum()), ["a\n"] * 2))
+        job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"] * 2))
         await master.do(job, TaskKind.MAP)  # The import may fail if the agent has not noticed yet.
         assert isinstance(await master.do(job, TaskKind.MAP, 1), MapDone)
 

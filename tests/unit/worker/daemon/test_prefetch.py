@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from jobrunner.functions.reducers import Sum
+from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Hash, StageName, Token, job_id_from_number
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Failed, Start
 from jobrunner.runtime import ipc
-from jobrunner.shipping.bundle import StepCode
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.slot import SlotProcess
 from tests.support.worker_fakes import Cluster
@@ -43,7 +43,9 @@ def test_prefetched_maps_have_separate_logs_and_crash_charges_only_one(
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             count = 100
-            job = cluster.job(StepCode(speaks, Sum()), [f"{number}\n" for number in range(count)], reuse_processes=True)
+            job = cluster.job(
+                StageFunctions(speaks, Sum()), [f"{number}\n" for number in range(count)], reuse_processes=True
+            )
             await asyncio.gather(cluster.master.do(job, TaskKind.MAP, 99), cluster.master.do(job, TaskKind.MAP, 98))
             starts = [job.start(cluster.master.token(), TaskKind.MAP, number) for number in range(98)]
             cluster.master.instruct(*starts)

@@ -35,7 +35,7 @@ def plan(tmp_path: Path) -> JobPlan:
         (tmp_path / name).write_text("word\n")
     job = Job(map=str.split, reduce=Sum())
     request = make_request(job, input=[tmp_path / "a", tmp_path / "b"], output=tmp_path / "shared/out")
-    plan = prepare(job, request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 1, one_host=True).plan
+    plan = prepare(request, resolve_settings({"input.split_files_max": 1}), slots=lambda: 1, one_host=True).plan
     committer_for(plan).write_sentinel()
     return plan
 

@@ -1,0 +1,171 @@
+"""The last two steps of a submission, which need the masters: uploading the blobs, and submitting the job.
+
+submit ─┬─ submission.prepare ──► BuiltJob
+        └─ send ──► JobHandle
+"""
+
+import contextlib
+import io
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, BinaryIO, Protocol
+
+from jobrunner.client.cluster_connection import ClusterConnection
+from jobrunner.client.handle import ENDED, JobHandle
+from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
+from jobrunner.failpoints import failpoint
+from jobrunner.ids import Hash, JobId
+from jobrunner.planner.request import JobRequest
+from jobrunner.protocol.client import BlobsHeld, GetJob, HaveBlobs, JobStatus, PutBlob, Submitted, SubmitWithBlobs
+from jobrunner.protocol.host import is_loopback
+from jobrunner.protocol.messages import Ack
+from jobrunner.spec.settings import Settings
+from jobrunner.storage.blobs import open_blob
+from jobrunner.storage.urls import shown_url
+from jobrunner.submission.prepare import prepare
+
+if TYPE_CHECKING:
+    from jobrunner.planner.build import BuiltJob
+    from jobrunner.resume.submitter.resumption import KeptWork
+    from jobrunner.spec.plan_values import CommitPlan
+
+_CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
+_SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
+_SUBMIT_TRIES = 3
+
+
+class Destination(Protocol):
+    """The cluster that receives a job. `Client` implements this."""
+
+    addresses: tuple[str, ...]
+    connection: ClusterConnection
+    settings: Settings
+
+    def slots(self) -> int: ...
+    def kept_work(self, user: str, output: str) -> "KeptWork": ...
+
+
+def submit(cluster: Destination, request: JobRequest) -> JobHandle:
+    """Submit a job to a running cluster. Raises the errors of `prepare` and `send`."""
+    from jobrunner.submission.leftovers import clean_up_leftovers
+
+    def is_active(other: JobId) -> bool:
+        try:
+            return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up
+        except UnknownJob:
+            return False
+
+    if request.is_repeatable:
+        with contextlib.suppress(UnknownJob):
+            cluster.connection.call(GetJob(request.job_id), JobStatus)
+            return JobHandle(cluster.connection, request.job_id)  # Skip validation: its output may exist by now.
+    clean_up_leftovers(request.output, request.job_id, cluster.settings, is_active, format=request.graph.output_format)
+    one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
+    built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
+    return send(cluster, built)
+
+
+def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
+    """Upload the blobs (plan, code and data) that the masters lack, and submit the job.
+
+    Raises Refused if the masters reject the job, and Unknown, with the job id in its `job` field, if the outcome is
+    indeterminate.
+    """
+    failpoint("client.submit.before")
+    message = SubmitWithBlobs(built.submit, _small_blobs(built, cluster.settings))
+    _upload_large(cluster, built)
+    _upload_missing(cluster, built, message)
+    try:
+        with sentinel(built.plan):
+            response = _submit_uploaded(cluster, built, message)
+    except Unknown as error:
+        job = built.submit.job
+        raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
+    failpoint("client.submit.after")
+    return JobHandle(cluster.connection, response.job)
+
+
+# --- upload -----------------------------------------------------------------------------------------------------------
+
+
+def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
+    bytes_max = settings.limits.chunk_bytes // _SMALL_BLOB_SHARE
+    return {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= bytes_max}
+
+
+def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
+    """Store the blobs that bypass the log on a commit quorum of the masters."""
+    for large in built.submit.large_blobs:
+        from jobrunner.rpc.transfer import BlobId  # Imports aiohttp, which is slow.
+
+        with _open_large(built, large.hash) as file:
+            cluster.connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
+
+
+def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
+    if name in built.blobs:  # The plan.
+        return io.BytesIO(built.blobs[name])
+    return open_blob(name)
+
+
+def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
+    """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
+    chunk_bytes = cluster.settings.limits.chunk_bytes
+    others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
+    if not others:
+        return False
+    missing = cluster.connection.call(HaveBlobs(others), BlobsHeld).missing
+    for name in missing:
+        data = built.blobs[name]
+        for offset in range(0, len(data), chunk_bytes):
+            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + chunk_bytes]), Ack)
+    return bool(missing)
+
+
+# --- submit -----------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def sentinel(plan: "CommitPlan") -> Iterator[None]:
+    """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
+
+    Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
+    """
+    from jobrunner.commit.registry import committer_for
+
+    committer = committer_for(plan)
+    try:
+        committer.write_sentinel()
+    except OSError as error:
+        reason = shown_url(error.strerror or str(error))
+        raise SpecError(f"output: cannot write to {shown_url(plan.output.url)}: {reason}") from error
+    try:
+        yield
+    except JobrunnerError as error:
+        if not isinstance(error, Unknown):
+            with contextlib.suppress(OSError):
+                committer.delete_sentinel()
+        raise
+
+
+def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
+    """Submit the job, retrying a limited number of times after transient refusals."""
+    for _ in range(_SUBMIT_TRIES - 1):
+        try:
+            return cluster.connection.call(message, Submitted)
+        except Refused as refusal:
+            # Order matters: cleaning up a finished job also deletes its code, which this job may share.
+            output_is_free = _wait_for_clean_up(cluster, refusal)
+            if not (_upload_missing(cluster, built, message) or output_is_free):
+                raise
+    return cluster.connection.call(message, Submitted)
+
+
+def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
+    """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
+    if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
+        return False
+    holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
+    try:
+        return holder.status().state in ENDED and bool(holder.ended(_CLEAN_UP_S, cleanup=True))
+    except (TimeoutError, UnknownJob):
+        return False

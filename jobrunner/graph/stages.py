@@ -1,0 +1,190 @@
+"""The values of a stage graph. They are immutable, and `builder.py` creates them."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from os import PathLike
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.errors import SpecError
+from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.textual.text import Text
+from jobrunner.functions.decorators import has_slot_setup, is_batch, takes_blocks, user_functions
+from jobrunner.functions.rate_limit import CallLimits
+from jobrunner.functions.reducers import BuiltinReducer
+from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.run_options import Urls
+
+ROLES = ("map", "reduce", "combine", "partition")
+
+
+class Source(msgspec.Struct, frozen=True):
+    """One input of a job. Raises SpecError if the map function cannot take the records of the format."""
+
+    urls: "Urls"  # Not validated yet. Empty if each run names them.
+    format: InputFormat
+    map: Callable[..., Any]
+    format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
+
+    def __post_init__(self) -> None:
+        if takes_blocks(self.map) and type(self.format) is not Text:
+            name = type(self.map).__name__
+            raise SpecError(f"input_format: found {self.format}, allowed: 'text', because {name} reads text")
+        if is_batch(self.map) and self.format.one_record_per_file:
+            raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
+
+    def is_like(self, other: "Source") -> bool:
+        """Return whether two sources have the same format and the same map function."""
+        if self.map is not other.map:
+            return False
+        if self.format_name and self.format_name == other.format_name:
+            return True
+        return self.format == other.format
+
+
+class StageFunctions(msgspec.Struct, frozen=True):
+    """The part of a stage that ships to the workers. A built-in reducer is stored as is.
+
+    Both sides of a shuffle have its `reduce`, `combine` and `partition`, because map tasks combine and partition for
+    the reduce stage.
+    """
+
+    map: Any = None  # None in a reduce stage.
+    reduce: Any = None
+    combine: Any = None
+    partition: Callable[..., int] | None = None  # None: by hash, or by range if the reduce stage is sorted.
+    maps: tuple[Any, ...] = ()  # One for each source of the job, if their map functions differ. Overrides `map`.
+    limits: CallLimits | None = None  # Of the map function.
+
+    def for_source(self, source: int) -> "StageFunctions":
+        """Return the functions for the splits of one source."""
+        if self.maps:
+            return replace(self, map=self.maps[source])
+        return self
+
+    def by_role(self) -> Iterator[tuple[str, Any]]:
+        """Yield each function with the name of the argument of Job that takes it."""
+        for role in ROLES:
+            function = getattr(self, role)
+            if function is not None:
+                yield role, function
+        for function in self.maps:
+            yield "map", function
+
+
+class Stage(msgspec.Struct, frozen=True):
+    """A set of tasks that run the same functions. A map stage has either `sources` or `parents`."""
+
+    name: str
+    functions: StageFunctions
+    sources: tuple[Source, ...] = ()
+    parents: tuple[str, ...] = ()  # Shuffle edges for a reduce stage, and one-to-one edges for a map stage.
+    broadcasts: tuple[str, ...] = ()
+    sort_values: bool = False  # Set on both sides of a shuffle.
+    tasks: int = 0  # Of a reduce stage. 0 means the run's number of reducers.
+    is_sorted: bool = False  # Of a reduce stage: its keys are in order across all tasks, as with TotalOrder().
+    samples_input: bool = False  # Of a sorted stage: the submitter chooses its key ranges, which saves three stages.
+    output: str = ""  # The output that it writes, or "" if other stages read it.
+    label: str = ""  # The user's functions that it runs, for display.
+
+    @property
+    def is_reduce(self) -> bool:
+        return self.functions.map is None
+
+    @property
+    def has_builtin_reducer(self) -> bool:
+        """True for a reduce stage whose partial results can be folded, so that a skewed partition can be split."""
+        return self.is_reduce and isinstance(self.functions.reduce, BuiltinReducer)
+
+    @property
+    def has_partitioner(self) -> bool:
+        """True for a reduce stage whose keys are assigned to its tasks by a function or by range."""
+        return self.is_reduce and (self.is_sorted or self.functions.partition is not None)
+
+
+class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
+    """The stages of a job, and the options that apply to all of them. `Job` documents the options."""
+
+    stages: tuple[Stage, ...]  # In topological order, so the first one has sources.
+    outputs: Mapping[str, OutputFormat]  # Those that stages write, including MAIN_OUTPUT.
+    named_outputs: Mapping[str, OutputFormat] = {}  # Those that functions write with `named_output`.
+    name: str = ""
+    on_error: Literal["fail", "skip", "keep"] = "fail"
+    resources: ResourceRequest = ResourceRequest()
+    reuse_processes: bool = False
+    files: Sequence[str | PathLike[str]] = ()
+    archives: Sequence[str | PathLike[str]] = ()
+    requirements: str | PathLike[str] | Sequence[str] = ()
+    depends_on: Sequence[str | PathLike[str]] = ()
+    module: str = ""  # The module that defines the job. Workers import it first.
+    # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
+    settings: Mapping[str, object] = {}
+
+    @property
+    def sources(self) -> tuple[Source, ...]:
+        """The sources of all stages. Listings and plans refer to a source by its index here."""
+        return tuple(source for stage in self.stages for source in stage.sources)
+
+    def source_indexes(self, stage: Stage) -> range:
+        """Return the indexes of the sources that a stage reads."""
+        first = 0
+        for earlier in self.stages:
+            if earlier.name == stage.name:
+                break
+            first += len(earlier.sources)
+        return range(first, first + len(stage.sources))
+
+    @property
+    def has_uniform_inputs(self) -> bool:
+        """True if one stage reads all sources, in the same format and with the same map function."""
+        first, *others = self.sources
+        is_one_stage = not any(stage.sources for stage in self.stages[1:])
+        return is_one_stage and all(first.is_like(other) for other in others)
+
+    @property
+    def first_map(self) -> Any:
+        """The map function of the first stage. The job is named after it, and its files are looked up beside it."""
+        return self.stages[0].functions.map
+
+    @property
+    def output_format(self) -> OutputFormat:
+        return self.outputs[MAIN_OUTPUT]
+
+    @property
+    def has_reduce(self) -> bool:
+        return any(stage.is_reduce for stage in self.stages)
+
+    @property
+    def samples_input(self) -> bool:
+        return any(stage.samples_input for stage in self.stages)
+
+    def user_functions(self) -> Iterator[Any]:
+        """Yield the functions of all stages. A fused chain of a dataset yields the functions that it calls."""
+        for stage in self.stages:
+            for _, function in stage.functions.by_role():
+                yield from user_functions(function)
+
+    @property
+    def keeps_processes(self) -> bool:
+        """True if a process may run several tasks although the job's functions keep state."""
+        return self.reuse_processes or any(map(has_slot_setup, self.user_functions()))
+
+    def with_source(self, source: Source) -> "JobGraph":
+        """Return the graph with one source in place of its uniform ones."""
+        assert self.has_uniform_inputs and source.map is self.first_map
+        first, *others = self.stages
+        return replace(self, stages=(replace(first, sources=(source,)), *others))
+
+
+class FrontEnd:
+    """The base of `Job`, by which lower layers recognize a job without importing that class."""
+
+    __slots__ = ()
+
+    graph: JobGraph
+    # The attributes that hold a user's functions. The object in `job = Job(map=Model())` has no name but `job.map`.
+    function_attributes: ClassVar[tuple[str, ...]] = ()

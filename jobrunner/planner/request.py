@@ -1,0 +1,62 @@
+"""JobRequest: one run of a stage graph. `submission.prepare.make_request` validates and creates it."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.formats.inputs import InputFormat
+from jobrunner.graph.stages import JobGraph
+from jobrunner.ids import JobId
+from jobrunner.spec.settings import Settings
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.run_options import SubmitOptions
+    from jobrunner.spec.params import Params
+
+
+class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a job: its graph, its validated options, and the values that are derived from both."""
+
+    graph: JobGraph  # As this run executes it: the options `input` and `items` have replaced the job's own sources.
+    options: "SubmitOptions"  # Complete: an option that was not given has its default.
+    job_id: JobId
+    name: str
+    input: tuple[tuple[str, ...], ...]  # The URLs of each source.
+    output: str
+    user: str
+    command: str  # Displayed by `status`, so it has no secrets.
+    is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
+
+    def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
+        """Yield the URLs and the format of each source."""
+        for urls, source in zip(self.input, self.graph.sources, strict=True):
+            yield urls, source.format
+
+    @property
+    def params(self) -> "Params":
+        params: Params = self.options["params"] or {}  # type: ignore[assignment]  # Validation has converted the values.
+        return params
+
+    @property
+    def limit(self) -> int:
+        """The number of records that a trial reads of each source, or 0 for a full run."""
+        return self.options["limit"] or 0
+
+    @property
+    def is_repeatable(self) -> bool:
+        """True if the caller chose the job id, so the cluster may already have this job."""
+        return self.options["job_id"] is not None
+
+
+def job_settings(graph: JobGraph, settings: Settings) -> Settings:
+    """Return the settings with the values that the job itself sets."""
+    overrides = dict(graph.settings)
+    if graph.resources.memory_bytes:
+        overrides["attempt.memory_bytes"] = graph.resources.memory_bytes
+    for key, value in overrides.items():
+        section_name, _, name = key.partition(".")
+        section = replace(getattr(settings, section_name), **{name: value})
+        settings = replace(settings, **{section_name: section})
+    return settings

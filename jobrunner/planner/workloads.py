@@ -1,0 +1,50 @@
+"""The needs of a job's functions that affect its splits. `splits.py` makes the decisions."""
+
+from jobrunner.formats.values.items import Items
+from jobrunner.functions.decorators import (
+    has_slot_setup,
+    is_async,
+    is_batch,
+    takes_blocks,
+    takes_split,
+    user_functions,
+)
+from jobrunner.functions.reducers import BuiltinReducer
+from jobrunner.graph.stages import JobGraph
+from jobrunner.planner.splits import Workload
+
+
+def workloads_of(graph: JobGraph) -> list[Workload]:
+    """Return the workload of each of the job's sources."""
+    feeding = _feeding_expensive_maps(graph)
+    # Each map task may write a file to every partition, so fewer tasks write fewer files.
+    writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
+    workloads = []
+    for stage in graph.stages:
+        for source in stage.sources:
+            has_unsized_work = isinstance(source.format, Items) or source.format.one_record_per_file
+            # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
+            combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
+            workload = Workload(
+                format=source.format,
+                fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
+                prefers_large_splits=combines_batches or writes_partitions,
+                takes_split=takes_split(source.map),
+                takes_blocks=takes_blocks(source.map),
+            )
+            workloads.append(workload)
+    return workloads
+
+
+def _feeding_expensive_maps(graph: JobGraph) -> set[str]:
+    """Return the stages that feed an expensive map stage, which has only as many tasks as its parents."""
+    feeding = set[str]()
+    for stage in reversed(graph.stages):
+        if not stage.is_reduce and (stage.name in feeding or _is_expensive(stage.functions.map)):
+            feeding.update(stage.parents)
+    return feeding
+
+
+def _is_expensive(function: object) -> bool:
+    """Return True for an async map function, and for a class with `setup_slot()`."""
+    return any(is_async(one) or has_slot_setup(one) for one in user_functions(function))
