@@ -24,6 +24,11 @@ SlotOwner = JobId | Hash  # The owner of a slot: a job, or tiny jobs with the sa
 Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use it as an index.
 
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
+# Regular expressions, as text, because other expressions and a JSON schema embed them.
+JOB_ID_PATTERN = "j-[0-7][0-9a-hjkmnp-tv-z]{25}"
+GIVEN_JOB_ID_PATTERN = (  # As a user may write one: in either case, or as a uuid.
+    "^(j-[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12})$"
+)
 
 
 class TaskId(msgspec.Struct, frozen=True, order=True, array_like=True):

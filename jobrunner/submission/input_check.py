@@ -25,6 +25,7 @@ from jobrunner.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.formats.encoding import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
 from jobrunner.formats.registry import is_built_in
+from jobrunner.ids import JOB_ID_PATTERN
 from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import Spools
@@ -157,7 +158,7 @@ _LOG_FILES = {
     "paimon": re.compile(r"snapshot-\d+"),
 }
 # Also Paimon's buckets, Iceberg's hashes, and the directories of our jobs in a table.
-_PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|j-[0-9a-z]{26}")
+_PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
 _OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
 
 

@@ -29,7 +29,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.ids import JobId, parse_job_id
+from jobrunner.ids import JOB_ID_PATTERN, JobId, parse_job_id
 from jobrunner.protocol.values import BAD_RECORDS
 from jobrunner.storage.urls import local_path
 
@@ -39,7 +39,7 @@ HIDDEN_SUFFIX = ".jr"
 _SEPARATOR = "~"  # Replaces the slash in staged names. Only partitions contain it, so staged names cannot collide.
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
-_STAGING_NAME = re.compile(r"\.(?P<name>.+)\.jr-(?P<job>j-[0-9a-z]{26})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
+_STAGING_NAME = re.compile(rf"\.(?P<name>.+)\.jr-(?P<job>{JOB_ID_PATTERN})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
 
 
 class Instance(msgspec.Struct, frozen=True):

@@ -35,7 +35,7 @@ from jobrunner.formats.lakehouse.formats import (
 )
 from jobrunner.formats.lakehouse.table import OVERWRITING, Address, table_errors
 from jobrunner.formats.registry import input_format
-from jobrunner.ids import JobId
+from jobrunner.ids import JOB_ID_PATTERN, JobId
 from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.filesystem import open_filesystem, stat_input
 from jobrunner.storage.object_store import to_os_error
@@ -44,7 +44,7 @@ from jobrunner.storage.urls import canonical_url, is_local, shown_url
 if TYPE_CHECKING:
     from jobrunner.formats.lakehouse.scan import Scan
 
-_JOB_ID = re.compile(r"j-[0-9a-z]{26}")
+_JOB_ID = re.compile(JOB_ID_PATTERN)
 
 
 def find_table(url: str) -> Address | None:

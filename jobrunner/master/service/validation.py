@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
 from jobrunner.functions.rate_limit import RATE_MAX, RATE_MIN
+from jobrunner.ids import JOB_ID_PATTERN
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import check_stages
 from jobrunner.protocol.client import (
@@ -63,7 +64,7 @@ _INT32_MAX = (1 << 31) - 1
 _INT64_MAX = (1 << 63) - 1
 _HASH = re.compile(r"[0-9a-f]{64}")
 _LARGE_BLOBS_MAX = 1_000
-_JOB_ID = re.compile(r"j-[0-7][0-9a-hjkmnp-tv-z]{25}")
+_JOB_ID = re.compile(JOB_ID_PATTERN)
 _MEMBER_ID = re.compile(r"[0-9a-f]{32}")
 
 _Output = TypeVar("_Output", MapDone, BlockOffer)

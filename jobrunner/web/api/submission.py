@@ -24,7 +24,7 @@ import aiohttp
 import msgspec
 
 from jobrunner.errors import SpecError, Unavailable, Unknown
-from jobrunner.ids import JobId, parse_job_id
+from jobrunner.ids import GIVEN_JOB_ID_PATTERN, JobId, parse_job_id
 from jobrunner.protocol.client import ClusterInfo, GetCluster
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.run_options import SubmitOptions, declared, flag_of, is_required, resolve_options
@@ -49,7 +49,7 @@ _ERROR = re.compile(r"^jobrunner: (.*)$", re.MULTILINE)
 JobText = Annotated[
     str,
     msgspec.Meta(
-        pattern="^(j-[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12})$",
+        pattern=GIVEN_JOB_ID_PATTERN,
         description="Job id, as j-… or a UUID.",
     ),
 ]
