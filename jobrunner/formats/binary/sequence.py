@@ -26,8 +26,8 @@ from jobrunner.formats.inputs import (
 )
 from jobrunner.formats.lazy import arrow, compression, pa
 from jobrunner.formats.markers import find_marker, sync_marker
-from jobrunner.formats.outputs import BadOutput, OutputFormat, RecordWriter
-from jobrunner.formats.tabular.tables import TableWriter
+from jobrunner.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter
+from jobrunner.formats.tabular.tables import open_pairs
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.urls import shown_url
@@ -69,7 +69,12 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
                 raise SpecError(f"SequenceFile: found {option} {name!r}, allowed: {', '.join(_ENCODERS)}")
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        return SequenceWriter(stream, schema, self)
+        return open_pairs(stream, schema, self._open_blocks)
+
+    def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        """Choose the classes by the column types that all parts share, since Hadoop's readers expect one pair."""
+        wanted = (self.key_class, self.value_class)
+        return _BlockWriter(stream, list(map(_class_of, schema, wanted)))
 
     def reading_hint(self, parts: str) -> str:
         return f"spark.sparkContext.sequenceFile('{parts}')"
@@ -335,18 +340,6 @@ WRITABLES: dict[str, Callable[[bytes], object]] = {
 # --- writing ---------------------------------------------------------------------------------------------------------
 
 
-class SequenceWriter(TableWriter):
-    """A writer whose classes follow the column types that all parts share, since Hadoop's readers expect one pair."""
-
-    def __init__(self, stream: BinaryIO, schema: str, options: SequenceFile) -> None:
-        super().__init__(stream, schema)
-        self._options = options
-
-    def _new_writer(self, schema: pa.Schema) -> Any:
-        wanted = (self._options.key_class, self._options.value_class)
-        return _BlockWriter(self._file, list(map(_class_of, schema, wanted)))
-
-
 def _class_of(column: pa.Field, wanted: str) -> str:
     """Return the name of the Writable for the keys or values. `wanted` is the user's choice. Raises BadOutput."""
     kind = str(column.type)
@@ -364,18 +357,18 @@ def _class_of(column: pa.Field, wanted: str) -> str:
     return fitting[0]
 
 
-class _BlockWriter:
-    """A writer of tables with a key and a value column. Methods raise BadOutput."""
+class _BlockWriter(RowWriter):
+    """A writer of batches with a key and a value column. Methods raise BadOutput."""
 
     def __init__(self, file: BinaryIO, classes: list[str]) -> None:
         self._file = file
         self._classes = classes
         self._mark = b""  # Set once the header is written.
 
-    def write_table(self, table: pa.Table) -> None:
-        rows = max(1, len(table) * _BLOCK_BYTES // max(1, table.nbytes))
-        for start in range(0, len(table), rows):
-            keys, values = map(_encode, table.slice(start, rows).columns, self._classes, table.column_names)
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        rows = max(1, len(batch) * _BLOCK_BYTES // max(1, batch.nbytes))
+        for start in range(0, len(batch), rows):
+            keys, values = map(_encode, batch.slice(start, rows).columns, self._classes, batch.column_names)
             buffers = []
             for encoded in (keys, values):
                 lengths = b"".join(map(_vint, map(len, encoded)))

@@ -22,7 +22,7 @@ from jobrunner.formats.outputs import (
     refuse_input_options,
 )
 from jobrunner.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
-from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
+from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, open_pairs, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
 
 _FILE_MAGIC = b"ARROW1"
@@ -56,7 +56,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         return ArrowReader(stream, byte_range, self)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        return ArrowWriter(stream, schema)
+        return open_pairs(stream, schema, self.open_rows)
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         return read_pairs(part, _read_batches)
@@ -83,11 +83,6 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     def reading_hint(self, parts: str) -> str:
         return f"polars.read_ipc('{parts}')"
-
-
-class ArrowWriter(TableWriter):
-    def _new_writer(self, schema: pa.Schema) -> Any:
-        return pa.ipc.new_file(self._file, schema)
 
 
 class ArrowReader(ColumnarReader):

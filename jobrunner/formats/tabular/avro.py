@@ -26,10 +26,10 @@ from jobrunner.formats.inputs import ByteRange, RecordReader
 from jobrunner.formats.lazy import compression, pa, value_types
 from jobrunner.formats.markers import find_marker
 from jobrunner.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter, StoredPart, refuse_input_options
-from jobrunner.formats.tabular.avro_writer import AvroTableWriter, avro_schema
+from jobrunner.formats.tabular.avro_writer import AvroRowWriter, avro_schema
 from jobrunner.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.tabular.columnar import VARIANT, ColumnFormat
-from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, TableWriter
+from jobrunner.formats.tabular.tables import TableFormat, open_pairs
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.urls import shown_url
@@ -72,7 +72,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         return AvroReader(stream, byte_range, self)
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        return AvroWriter(stream, schema)
+        return open_pairs(stream, schema, self.open_rows)
 
     def reader(self) -> Avro:
         return Avro()
@@ -82,7 +82,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         return map(value_types.restorer(["tuple", *part.types], _INTEGERS) or tuple, pairs)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return TableRowWriter(AvroTableWriter(stream, schema))
+        return AvroRowWriter(stream, schema)
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
@@ -108,11 +108,6 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
 
     def reading_hint(self, parts: str) -> str:
         return f"spark.read.format('avro').load('{parts}')"
-
-
-class AvroWriter(TableWriter):
-    def _new_writer(self, schema: pa.Schema) -> Any:
-        return AvroTableWriter(self._file, schema)
 
 
 class AvroReader(RecordReader):

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.markers import sync_marker
-from jobrunner.formats.outputs import CHUNK_PAIRS, BadOutput
+from jobrunner.formats.outputs import CHUNK_PAIRS, BadOutput, RowWriter
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PRIMITIVES = {
@@ -27,17 +27,13 @@ _PRIMITIVES = {
 Convert = Callable[[Any], Any] | None  # Prepares a value that is not None for fastavro. None if that is unnecessary.
 
 
-class AvroTableWriter:
-    """A writer with the interface of pyarrow's. The constructor and the methods raise BadOutput."""
+class AvroRowWriter(RowWriter):
+    """A writer of one Avro file. The constructor and the methods raise BadOutput."""
 
     def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
         self._stream = stream
         self._writer: Any = None
         self._schema, self._convert = avro_schema(list(schema))
-
-    def write_table(self, table: pa.Table) -> None:
-        for batch in table.to_batches():
-            self.write_batch(batch)
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         for start in range(0, len(batch), CHUNK_PAIRS):

@@ -23,7 +23,7 @@ from jobrunner.formats.outputs import (
 from jobrunner.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.formats.tabular.parquet_types import ParquetTypes
-from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, TableWriter, read_pairs, read_table_rows
+from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, open_pairs, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
 
 
@@ -65,7 +65,7 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        return ParquetWriter(stream, schema)
+        return open_pairs(stream, schema, _open_exact_rows)
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         return read_pairs(part, lambda file: pq.ParquetFile(file).iter_batches())
@@ -80,9 +80,9 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return f"""duckdb.sql("from read_parquet('{parts}')") or polars.read_parquet('{parts}')"""
 
 
-class ParquetWriter(TableWriter):
-    def _new_writer(self, schema: pa.Schema) -> Any:
-        return _open_writer(self._file, schema)
+def _open_exact_rows(stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+    """Return a writer that refuses empty dicts, since a pair must be read back as it was written."""
+    return TableRowWriter(_open_writer(stream, schema))
 
 
 class ParquetRowWriter(TableRowWriter):

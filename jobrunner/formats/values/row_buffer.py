@@ -116,10 +116,12 @@ class RowBuffer:
         with as_bad_output():
             if self._texts is None:
                 column = row_values.column_of(rows, self._target)
+                row_values.check_text(column)
             else:
                 columns = self._texts.encode(rows, self._partition_by)
                 for name in self._partition_by:
                     columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
+                    row_values.check_text(columns[name], name)
                 column = row_values.struct_of(columns, len(rows))
             size = self._hold(column)
         if self.copies is not None:
@@ -155,11 +157,15 @@ class RowBuffer:
                 self._hold(pa.concat_arrays([batch.to_struct_array()]))  # A copy, whose size counts `data` only once.
 
     def _hold(self, column: Any) -> int:
-        """Hold a struct array, and return its size in bytes."""
+        """Widen the types for a struct array, store it, and return its size in bytes."""
         if self._last_type is None or column.type != self._last_type:
             self._types = row_values.widened(self._types, row_values.row_type(column.type))
             self._last_type = column.type
             self._check_partition_types()
+        return self._store(column)
+
+    def _store(self, column: Any) -> int:
+        """Store a struct array that the types allow, and return its size in bytes."""
         size: int = column.get_total_buffer_size()
         self.records += len(column)
         self._bytes += size
@@ -237,7 +243,8 @@ class RowBuffer:
             raise BadOutput(
                 f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
             )
-        if reason := describe_hidden_field(self._partition_by, json.loads(self.types or self.schema)):
+        fields = json.loads(self.types) if self.types else self._types
+        if reason := describe_hidden_field(self._partition_by, fields):
             raise BadOutput(reason)
         if self.records and not len(self.file_schema()):
             raise BadOutput(f"the rows have no fields{' besides partition_by' if self._partition_by else ''}")
@@ -249,6 +256,10 @@ class RowBuffer:
             return row_values.arrow_type(self._types)
         return self._target
 
+    def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
+        """Convert stored rows to `_struct_type`, which may have widened since. Raises NoColumn."""
+        return row_values.conform(column, target)
+
     def _pieces(self, directory: str, last: dict[str, Any]) -> Iterator[Any]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
         whole = None
@@ -257,7 +268,7 @@ class RowBuffer:
         for position in self._spooled.pop(directory, ()):
             for batch in self._spool.read(position).to_batches():
                 with as_bad_output():
-                    column = row_values.conform(batch.to_struct_array(), whole)
+                    column = self._conform(batch.to_struct_array(), whole)
                 yield pa.RecordBatch.from_struct_array(column)
         if directory in last:
             yield last.pop(directory)
@@ -292,7 +303,7 @@ class RowBuffer:
         if not held:
             return
         batch = pa.RecordBatch.from_struct_array(
-            pa.concat_arrays([one if one.type == whole else row_values.conform(one, whole) for one in held])
+            pa.concat_arrays([one if one.type == whole else self._conform(one, whole) for one in held])
         )
         del held
         if not self._directory_names:

@@ -1,4 +1,4 @@
-"""Rows, and their conversion to Arrow columns.
+"""Rows, and the conversion of Python values to Arrow columns, which pairs and batches of input use too.
 
     dict, dataclass, pydantic model ──► capture_rows ──► plain dicts ──► column_of ──► struct array
     Arrow table ──────────────────────► capture_table ───────────────────────────────► struct array
@@ -10,16 +10,20 @@ message names the field.
 Common types are built from buffers, because `pa.array` imports pandas, which takes longer than a short task.
 """
 
+from __future__ import annotations
+
 import base64
 import dataclasses
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, repeat
 from operator import floordiv, is_not, sub
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import numpy as np
@@ -31,6 +35,9 @@ from jobrunner.formats.values import types
 from jobrunner.formats.values.object_reuse import IMMUTABLE, is_row
 from jobrunner.formats.values.types import NO_TEXT, NoColumn
 from jobrunner.spec.column_types import ColumnType, describe_conflict, merge_row_types
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
 
 FIELDS_MAX = 4_000  # Per struct, because the masters store the schema.
 
@@ -214,12 +221,12 @@ def check_widths(kind: ColumnType, path: str = "") -> None:
             check_widths(item, path)
 
 
-def _check_width(names: Any, path: str) -> None:
-    if len(names) > FIELDS_MAX:
+def _check_width(names: Sized, path: str, names_max: int = FIELDS_MAX) -> None:
+    if len(names) > names_max:
         fix = "put data in values, not in names"
         if path:
             fix = "use a list of pairs, or declare a map in schema="
-        raise _misfit(path, f"more than {FIELDS_MAX} different names; {fix}")
+        raise _misfit(path, f"more than {names_max} different names; {fix}")
 
 
 def _misfit(path: str, reason: object) -> NoColumn:
@@ -234,11 +241,15 @@ def _below(path: str, name: str) -> str:
 
 
 def column_of(values: Sequence[Any], target: Any = None, path: str = "") -> Any:
-    """Convert captured values to an array of the Arrow type `target`, or else of their own type. Raises NoColumn."""
+    """Convert values to an array of the Arrow type `target`, or else of their own type. Raises NoColumn.
+
+    Undecodable input bytes in strings are kept. Call `check_text` before the array is written to a file.
+    """
     kinds = set(map(type, values))
     valid = None
-    if _NONE in kinds:
-        kinds.remove(_NONE)
+    has_none = _NONE in kinds
+    kinds.discard(_NONE)
+    if has_none and kinds != {str}:  # `text_column` is faster with the nulls in place.
         valid = np.fromiter(map(is_not, values, repeat(None)), bool, len(values))
         values = [value for value in values if value is not None]
     try:
@@ -259,27 +270,55 @@ def column_of(values: Sequence[Any], target: Any = None, path: str = "") -> Any:
     return conform(column, target, path)
 
 
+def check_text(column: pa.Array, path: str = "") -> None:
+    """Raise NoColumn if a result of `column_of` has a string that is not valid UTF-8."""
+    try:
+        column.validate(full=True)
+    except pa.ArrowInvalid as error:
+        if pa.types.is_struct(column.type):
+            for field, child in zip(column.type, column.flatten(), strict=True):
+                check_text(child, _below(path, field.name))
+        elif _is_list(column.type):
+            check_text(column.values, path)
+        raise _misfit(path, NO_TEXT) from error
+
+
 def _column_of_kind(kind: type, values: Sequence[Any], target: Any, path: str) -> Any:
     if kind is dict:
         is_map = target is not None and pa.types.is_map(target)
         if is_map:
             return _map_column(values, target, path)
         return _struct_column(values, target, path)
-    if kind in (list, tuple, np.ndarray):
+    if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
     if kind in _NUMPY_SCALARS:
         return _numbers(np.array(values, kind))
     if kind in _BUILDERS and (column := _BUILDERS[kind](values)) is not None:
         return column
+    if kind is Decimal and target is not None and pa.types.is_decimal(target):
+        with suppress(pa.ArrowException, TypeError):  # The general path gives the better message.
+            return pa.array(values, target)
     try:
-        column_type = types.type_of(values)
-        if column_type is None:
-            raise NoColumn("the values have no common type, as for datetimes with and without a time zone")
-        if kind is datetime:
-            return _datetimes(values, column_type)
-        return types.to_column(values, column_type)
-    except NoColumn as error:
+        if kind in types.PLAIN:
+            return _inferred_scalars(kind, values)
+        plain = list(map(types.plain_value, values))
+    except (NoColumn, TypeError) as error:
         raise _misfit(path, error) from error
+    return column_of(plain, target, path)
+
+
+def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
+    return value.ndim > 0 and value.dtype.type in _NUMPY_SCALARS
+
+
+def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
+    """Convert scalars whose Arrow type depends on their values, or which are too rare for a builder."""
+    column_type = types.type_of(values)
+    if column_type is None:
+        raise NoColumn("the values have no common type, as for datetimes with and without a time zone")
+    if kind is datetime:
+        return _datetimes(values, column_type)
+    return pa.array(values, types.arrow_type(column_type))
 
 
 def _mixed_column(values: Sequence[Any], target: Any, path: str) -> Any:
@@ -296,11 +335,11 @@ def _mixed_column(values: Sequence[Any], target: Any, path: str) -> Any:
     return pa.concat_arrays(columns).take(number_column(np.argsort(np.concatenate(list(rows.values())))))
 
 
-def field_names(rows: Sequence[dict[Any, Any]], path: str = "") -> list[str]:
+def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> list[str]:
     """Return the names of all fields, in the order in which the rows have them. Raises NoColumn."""
     first = list(rows[0])
     names = dict.fromkeys(chain.from_iterable(rows))
-    _check_width(names, path)
+    _check_width(names, path, names_max)
     for name in names:
         if not isinstance(name, str):
             raise _misfit(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
@@ -318,22 +357,30 @@ def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
     return list(map(dict.get, rows, repeat(name)))
 
 
-def transpose(rows: Sequence[dict[Any, Any]], path: str = "") -> dict[str, list[Any]]:
+def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> dict[str, list[Any]]:
     """Return the `field_values` of all `field_names`. Raises NoColumn."""
-    names = field_names(rows[:1], path)
+    names = field_names(rows[:1], path, names_max=names_max)
     if list(chain.from_iterable(rows)) != names * len(rows):
-        return {name: field_values(rows, name) for name in field_names(rows, path)}
+        return {name: field_values(rows, name) for name in field_names(rows, path, names_max=names_max)}
     values = list(chain.from_iterable(map(dict.values, rows)))  # Faster than one pass for each field.
     return {name: values[number :: len(names)] for number, name in enumerate(names)}
 
 
-def _struct_column(rows: Sequence[dict[Any, Any]], target: Any, path: str) -> Any:
-    if target and pa.types.is_struct(target):
+def _struct_column(rows: Sequence[dict[Any, Any]], target: pa.DataType | None, path: str) -> pa.StructArray:
+    names_max = FIELDS_MAX
+    if target is not None:
+        names_max = max(FIELDS_MAX, target.num_fields)
+    return _struct_of_fields(transpose(rows, path, names_max=names_max), len(rows), target, path)
+
+
+def _struct_of_fields(
+    fields: Mapping[str, Sequence[object]], length: int, target: pa.DataType | None, path: str
+) -> pa.StructArray:
+    targets = {}
+    if target is not None and pa.types.is_struct(target):
         targets = {field.name: field.type for field in target}
-    else:
-        targets = {}
-    fields = transpose(rows, path).items()
-    return struct_of({name: column_of(some, targets.get(name), _below(path, name)) for name, some in fields}, len(rows))
+    columns = {name: column_of(values, targets.get(name), _below(path, name)) for name, values in fields.items()}
+    return struct_of(columns, length)
 
 
 def struct_of(columns: Mapping[str, Any], length: int) -> Any:
@@ -355,16 +402,35 @@ def _sequence_column(kind: type, values: Sequence[Any], target: Any, path: str) 
             return _map_column(list(map(dict, values)), target, path)
         except (TypeError, ValueError) as error:
             raise _misfit(path, f"expected a dict or a list of pairs for {target}: {error}") from error
-    if kind is np.ndarray and {(value.dtype, value.ndim) for value in values} == {(values[0].dtype, 1)}:
-        return pa.ListArray.from_arrays(_offsets(values), _numbers(np.concatenate(values)))
-    is_list = target is not None and _is_list(target)
+    wants_list = target is not None and _is_list(target)
+    item_type = target.value_type if wants_list else None
+    # With a target, the dtype of vectors without items does not matter.
+    if kind is np.ndarray and _are_like_vectors(values) and (target is None or any(map(len, values))):
+        numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
+        return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
+    wants_struct = target is not None and pa.types.is_struct(target)
+    if kind is tuple and wants_struct and set(map(len, values)) == {target.num_fields}:
+        return _tuple_column(values, target, path)
     try:
-        items = column_of(list(chain.from_iterable(values)), target.value_type if is_list else None, path)
+        items = column_of(list(chain.from_iterable(values)), item_type, path)
     except NoColumn:
-        if kind is not tuple or is_list or len(set(map(len, values))) > 1:
+        if kind is not tuple or wants_list or not _have_one_length(values):
             raise
-        return _struct_column([{f"f{at}": item for at, item in enumerate(value)} for value in values], target, path)
+        return _tuple_column(values, target, path)
     return pa.ListArray.from_arrays(_offsets(values), items)
+
+
+def _are_like_vectors(arrays: Sequence[npt.NDArray[Any]]) -> bool:
+    return {(one.dtype, one.ndim) for one in arrays} == {(arrays[0].dtype, 1)}
+
+
+def _have_one_length(values: Sequence[Sized]) -> bool:
+    return len(set(map(len, values))) == 1
+
+
+def _tuple_column(tuples: Sequence[tuple[object, ...]], target: pa.DataType | None, path: str) -> pa.StructArray:
+    fields = {f"f{number}": items for number, items in enumerate(zip(*tuples, strict=True))}
+    return _struct_of_fields(fields, len(tuples), target, path)
 
 
 def _offsets(values: Sequence[Any]) -> Any:
@@ -393,15 +459,6 @@ def _integers(values: Sequence[int]) -> Any:
         return None
 
 
-def _strings(values: Sequence[str]) -> Any:
-    column = text_column(values)
-    try:
-        column.validate(full=True)
-    except pa.ArrowInvalid as error:
-        raise UnicodeError from error
-    return column
-
-
 def _dates(values: Sequence[date]) -> Any:
     return _numbers(np.fromiter(map(date.toordinal, values), np.int32, len(values)) - _EPOCH.toordinal(), pa.date32())
 
@@ -416,7 +473,7 @@ def _datetimes(values: Sequence[datetime], kind: ColumnType) -> Any:
 
 
 _BUILDERS: dict[type, Callable[[Sequence[Any]], Any]] = {
-    str: _strings,
+    str: text_column,
     int: _integers,
     float: lambda values: _numbers(np.frombuffer(array("d", values), np.float64)),
     bool: lambda values: _numbers(np.frombuffer(bytes(values), bool)),
@@ -530,9 +587,18 @@ def _conform_scalars(column: Any, target: Any, path: str) -> Any:
         if found != "float" and not result.cast(pa.float64()).cast(column.type).equals(column):
             raise _misfit(path, f"a value has more digits than a {target}")
         return result
-    if (found, wanted) == ("int", "decimal"):  # Arrow would require room for the largest integer of the type.
-        column = column.cast(pa.decimal128(38, 0))
+    if wanted == "decimal":
+        return _conform_decimals(column, target, path)
     return column.cast(target)
+
+
+def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
+    if pa.types.is_integer(column.type):  # Arrow would require room for the largest integer of the type.
+        column = column.cast(pa.decimal128(38, 0))
+    result = column.cast(target)
+    if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it adds places.
+        raise _misfit(path, f"a value has more digits than a {target}")
+    return result
 
 
 def _shown(scalar: Any) -> Any:

@@ -1,6 +1,6 @@
-"""Column types of Python values: inference, conversion to Arrow, and restoration when output is read back.
+"""Column types of Python values: inference, and restoration when output is read back.
 
-    values ──► type_of ──► (merged with the types of other parts) ──► to_column ──► Parquet, Arrow
+    values ──► type_of ──► (merged with the types of other parts) ──► rows.column_of ──► Parquet, Arrow
     pairs ──► Notes ──► types in the manifest ──► restorer ──► pairs
 
 `spec.column_types` defines the types. Arrow's own inference is not used: it truncates datetimes to dates, treats naive
@@ -12,14 +12,14 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import accumulate, chain
+from itertools import chain
 from operator import attrgetter
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import NUMPY, NoPythonValue, from_numpy, number_column
+from jobrunner.encoding.arrow import NUMPY, NoPythonValue, from_numpy
 from jobrunner.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (
@@ -84,33 +84,6 @@ def type_of_arrow(kind: Any) -> ColumnType | None:
 def is_list(kind: list[ColumnType]) -> bool:
     """Return True if a list or tuple type maps to an Arrow list."""
     return kind[0] == "list" or (len(kind) > 1 and all(item == kind[1] for item in kind[1:]))
-
-
-def to_column(values: Sequence[Any], kind: ColumnType) -> Any:
-    """Build an Arrow array of the given column type. Raises NoColumn if a value cannot be represented exactly."""
-    try:
-        return _to_column(values, kind)
-    except UnicodeError as error:
-        raise NoColumn(NO_TEXT) from error
-    except (pa.ArrowException, OverflowError, TypeError) as error:
-        raise NoColumn(str(error)) from error
-
-
-def _to_column(values: Sequence[Any], kind: ColumnType) -> Any:
-    if not _is_plain(values):
-        if kind == ["list", _vector_items(values)]:
-            return _vector_column(values, kind)
-        values = list(map(plain_value, values))
-    if not isinstance(kind, dict | list):
-        return pa.array(values, arrow_type(kind))
-    if isinstance(kind, dict):
-        columns = [_to_column([v.get(name) if v else None for v in values], item) for name, item in kind.items()]
-        return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=_nulls(values))
-    if is_list(kind):
-        items = _to_column(list(chain.from_iterable(value or () for value in values)), kind[1])
-        return _list_column(values, items, kind)
-    columns = [_to_column([v and v[number] for v in values], item) for number, item in enumerate(kind[1:])]
-    return pa.StructArray.from_arrays(columns, fields=list(arrow_type(kind)), mask=_nulls(values))
 
 
 def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
@@ -192,16 +165,12 @@ def _zoned(zone: Any) -> str:
     return f"datetime {name}"
 
 
-def _is_plain(values: Iterable[Any]) -> bool:
-    return set(map(type, values)) <= _PLAIN
-
-
-_PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
+PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
 
 
 def plain_value(value: Any) -> Any:
     """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises NoColumn."""
-    if type(value) in _PLAIN:
+    if type(value) in PLAIN:
         return value
     if getattr(value, "nanosecond", 0):
         raise NoColumn(f"{value!r} has nanoseconds; datetimes have microseconds")
@@ -217,7 +186,7 @@ def plain_value(value: Any) -> Any:
                 converted = from_numpy(value)
             else:
                 converted = convert()
-            if type(converted) in _PLAIN:
+            if type(converted) in PLAIN:
                 return converted
     except NoPythonValue as error:
         raise NoColumn(str(error)) from error
@@ -227,7 +196,7 @@ def plain_value(value: Any) -> Any:
 def _vector_items(values: Sequence[Any]) -> str | None:
     """Return the item type if all non-null values are numpy vectors with the same numeric dtype.
 
-    Such vectors are converted without creating a Python object per element.
+    Such vectors need no Python object per element.
     """
     vectors = [value for value in values if value is not None]
     if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
@@ -236,20 +205,6 @@ def _vector_items(values: Sequence[Any]) -> str | None:
     if len(dtypes) == 1:
         return _VECTOR_ITEMS.get(dtypes.pop().name)
     return None
-
-
-def _vector_column(values: Sequence[Any], kind: list[ColumnType]) -> Any:
-    dtype = np.float64 if kind[1] == "float" else np.int64
-    return _list_column(values, number_column(np.concatenate([v for v in values if v is not None], dtype=dtype)), kind)
-
-
-def _list_column(values: Sequence[Any], items: Any, kind: list[ColumnType]) -> Any:
-    offsets = pa.array(accumulate((0 if value is None else len(value) for value in values), initial=0), pa.int32())
-    return pa.ListArray.from_arrays(offsets, items, type=arrow_type(kind), mask=_nulls(values))
-
-
-def _nulls(values: Sequence[Any]) -> Any:
-    return pa.array([value is None for value in values], pa.bool_())
 
 
 def _datetime(value: datetime) -> datetime:
