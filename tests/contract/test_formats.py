@@ -218,14 +218,14 @@ def test_incompatible_type_in_later_row_group_is_rejected(
     monkeypatch: pytest.MonkeyPatch, first: Any, later: Any
 ) -> None:
     """Coercing such values would turn strings into numbers."""
-    monkeypatch.setattr(table_pairs, "_ROWS", 4_096)
+    monkeypatch.setattr(table_pairs, "_BATCH_PAIRS", 4_096)
     with pytest.raises(BadOutput, match="a column must have one type"):
         written(Parquet(), [("k", first)] * 4_096 + [("k", later)])
 
 
 def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """Missing and new fields, ints among floats and an empty list all convert losslessly."""
-    monkeypatch.setattr(table_pairs, "_ROWS", 4_096)
+    monkeypatch.setattr(table_pairs, "_BATCH_PAIRS", 4_096)
     for first, later, read_back in (
         ({"a": 1, "b": 2}, {"a": 1}, {"a": 1, "b": None}),
         ({"a": 1}, {"timedelta_s": 2}, {"a": None, "timedelta_s": 2}),
@@ -240,7 +240,7 @@ def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("held", [1, 1 << 25])
 def test_column_may_start_with_many_nones(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
     """None sorts first, so a job with that key would fail once it had more pairs than a row group."""
-    monkeypatch.setattr(table_pairs, "_ROWS", 4_096)
+    monkeypatch.setattr(table_pairs, "_BATCH_PAIRS", 4_096)
     monkeypatch.setattr(table_pairs, "_HELD_BYTES", held)
     pairs = [(None, 1)] * 10_000 + [("a", 2)] * 5_000
     for shape, read_all in (

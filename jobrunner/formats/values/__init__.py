@@ -1,1 +1,13 @@
-"""Conversions between Python values and Arrow columns."""
+"""Conversions between Python values and Arrow columns.
+
+    input records ──► batches ──┐
+    rows ───────────────────────┼──► rows.column_of ──► batches of input, or row_buffer ──► part files
+    pairs ──────────► pairs ────┘
+
+rows            the only converter to Arrow, and the capture of rows
+row_buffer      the only writer that waits for the schema of a part, with `spool` for what does not fit in memory
+batches, pairs  the choice of Arrow types for input records, and for the pairs of table formats
+types           column types of Python values, and their restoration when output is read back
+object_reuse    copies of the objects that user code may modify after yielding them
+items           Python values as the input of a job
+"""
