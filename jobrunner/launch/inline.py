@@ -12,7 +12,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -26,7 +26,7 @@ from jobrunner.functions.random_numbers import generators_borrowed
 from jobrunner.functions.slot_state import new_slot, random_state_kept
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import AttemptId, StageName
-from jobrunner.launch.rollback import Checkpoint
+from jobrunner.launch.isolation import Isolation
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
 from jobrunner.planner.request import JobRequest
@@ -52,7 +52,7 @@ _NEEDS_CLUSTER = ("resume", "checkpoint")
 
 
 class LocalJob:
-    """The tasks of a job in this process. As on a cluster, each starts from the current globals and closures.
+    """The tasks of a job in this process.
 
     After `run`, `tally` has the job's counters and notes, and `sealed` the winner of each partition of the output.
     """
@@ -61,7 +61,7 @@ class LocalJob:
         self._job = job
         self._snapshot = snapshot
         self._code = code
-        self.isolated = Checkpoint(snapshot).isolated
+        self._isolation = Isolation(snapshot)
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputDone] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
@@ -78,22 +78,33 @@ class LocalJob:
             files_here(open_code(self._code).files),
         ):
             yield
-        if changed := snapshot.changed_values():
-            warning = (
-                "%s: a task may have changed this object, which an inline run cannot undo; compare with a real run"
-            )
-            logger.warning(warning, ", ".join(changed))
+
+    def isolated(self) -> AbstractContextManager[None]:
+        """Return a context for what a cluster would run in a process of its own."""
+        if self._job.keeps_processes:
+            return self._isolation.process()
+        return self._isolation.task()
 
     def run(self, plan: JobPlan, storage: TaskStorage = FILES) -> None:
-        """Run all tasks. Propagates their errors, and raises Fatal where the masters would fail the job."""
-        keeps = self._job.keeps_processes
-        with (
-            tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home,
-            self.isolated() if keeps else nullcontext(),
-            new_slot(),
-        ):
+        """Run all tasks, and propagate their errors.
+
+        Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
+        """
+        with tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home:
             attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), Path(home), storage=storage)
-            self._run_stages(attempts.run if keeps else self.isolated()(attempts.run), plan)
+            if self._job.keeps_processes:
+                with self._isolation.process(), new_slot():
+                    self._run_stages(attempts.run, plan)
+                return
+
+            def run_isolated(attempt: AttemptId, *, schemas: dict[str, str]) -> MapDone | OutputDone:
+                with self._isolation.task():
+                    return attempts.run(attempt, schemas=schemas)
+
+            with new_slot():
+                self._run_stages(run_isolated, plan)
+            self.attempt = None  # It is unknown which task has changed a large object.
+            self._isolation.check_large_objects()
 
     def _run_stages(self, run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> None:
         """As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py)."""
@@ -138,7 +149,8 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
         raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
-    built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
+    with _sample_isolated(request.graph):
+        built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
     local = LocalJob(request.graph, snapshot_of(request.graph), built.blobs[built.plan.code])
     committer = committer_for(built.plan)
     with sentinel(built.plan):
@@ -156,6 +168,18 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
     return _status(built, local, error)
 
 
+@contextmanager
+def _sample_isolated(job: JobGraph) -> Iterator[None]:
+    """Treat the planning as a task if it calls the map function on a sample, since the tasks would see its changes."""
+    if not job.samples_input or job.keeps_processes:
+        yield
+        return
+    isolation = Isolation(JobSnapshot([source.map for source in job.sources], job.module))
+    with isolation.task():
+        yield
+    isolation.check_large_objects()
+
+
 def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError | None:
     try:
         with local.entered():
@@ -165,7 +189,8 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
     except BaseException as error:  # SystemExit also fails an attempt.
         if isinstance(original_error(error), bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
-        failure, task = describe_failure(error), str(local.attempt.task) if local.attempt else None
+        failure = describe_failure(error)
+        task = str(local.attempt.task) if local.attempt else None
         record = ""
         if settings.attempt.show_record:
             record = failure.record

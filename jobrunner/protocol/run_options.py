@@ -323,6 +323,7 @@ class TaskOptions(TypedDict, total=False):
         int | str | None, Option(_OF_JOB, 'Memory per task, such as "4GiB".', shown_default="one slot's share")
     ]
     gpus: Annotated[int | None, Option(_OF_JOB, "GPUs per task.")]
+    reuse_processes: Annotated[bool, Option(_OF_JOB, "Let tasks see the state that earlier ones have left.", False)]
 
 
 class WriteOptions(JobOptions, LaunchOptions, TaskOptions):

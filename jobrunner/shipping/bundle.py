@@ -37,7 +37,7 @@ class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
     file: str
     source: bytes = b""
     search: list[str] | None = None  # A package's submodule search path; None for a plain module.
-    was_imported: bool = False  # The submitter imported it, so its values can replace statements that fail on a worker.
+    was_imported: bool = False  # The submitter has run its top level, so a worker must not repeat the side effects.
 
 
 class SideFile(msgspec.Struct, frozen=True, array_like=True):

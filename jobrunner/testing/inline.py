@@ -83,7 +83,8 @@ def run_inline(
     Rows are dicts in the order in which the tasks yielded them, with None for a missing field.
 
     Exceptions from the functions propagate, as do the errors that would reject or fail the job in a real run.
-    As on a cluster, each task starts from the current globals and closures, and the caller does not see its changes.
+    Raises SpecError if a task changes a global or a closure variable, which other tasks would not see on a cluster,
+    unless the job has `reuse_processes=True`.
     """
     graph = job.graph
     splits = _cut_splits(graph, records, max(1, mappers))

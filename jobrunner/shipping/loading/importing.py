@@ -3,8 +3,8 @@
 Each module keeps its client-side file name, so tracebacks refer to that file, and a module can find adjacent files when
 it runs on the same machine. Tracebacks and pdb show the submitted source even if the file has since changed.
 
-A top-level statement may depend on the submitter's files, environment variables or command-line arguments. If it raises
-on the worker, it is skipped with a warning, and `restore.py` supplies the submitter's values.
+The top level runs unchanged, and `restore.py` then supplies the submitter's values. A statement that raises, for
+example because it needs the submitter's files or command line, fails the job with the advice to use the main guard.
 """
 
 import ast
@@ -12,7 +12,6 @@ import contextlib
 import gc
 import linecache
 import os
-import re
 import stat
 import sys
 import threading
@@ -111,7 +110,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         if not isinstance(arguments[index], int) and _holds_data(
             path := os.path.abspath(os.fsdecode(arguments[index]))
         ):
-            raise PermissionError(f"a worker's import must not delete or overwrite {path}: {FIX}")
+            raise PermissionError(f"a worker's import must not delete or overwrite {path}")
 
 
 def _holds_data(path: str) -> bool:
@@ -123,9 +122,8 @@ def _holds_data(path: str) -> bool:
     return is_data and path not in _created and not path.endswith(".pyc")
 
 
-_WRITES = re.compile(r"(write|sink|to)_(csv|dataset|delta|deltalake|feather|ipc|ndjson|parquet|table|to_dataset)")
-_ON_ERROR = "__jobrunner_skip__"
-_WARNINGS_MAX = 3  # Per module. Later errors usually follow from the first.
+_ON_IMPORT = "failed when a worker imported the file"
+_WARNINGS_MAX = 3
 import_warnings: set[str] = set()
 
 
@@ -173,7 +171,6 @@ class _BundleLoader(SourceFileLoader):
     def __init__(self, module: ModuleSource) -> None:
         super().__init__(module.name, module.file)
         self._module = module
-        self._skipped = 0
 
     def get_data(self, path: str) -> bytes:
         if path == self.path:
@@ -188,24 +185,25 @@ class _BundleLoader(SourceFileLoader):
             with importing_in_task(module):  # `restore` adopts the RNGs that were reachable at submission.
                 super().exec_module(module)
             return
-        tree = _WithoutTableWrites().visit(parse_module(self._module.source, self.path))
-        vars(module)[_ON_ERROR] = self._skip
-        with files_protected() if any(map(_may_change_files, tree.body)) else contextlib.nullcontext():
-            exec(_compile_with_handlers(tree, self.path), vars(module))
-        vars(module).pop(_ON_ERROR, None)
+        tree = parse_module(self._module.source, self.path)
+        code = compile(tree, self.path, "exec", dont_inherit=True)
+        may_change_files = any(map(_may_change_files, tree.body))
+        try:
+            with files_protected() if may_change_files else contextlib.nullcontext():
+                exec(code, vars(module))
+        except (Exception, SystemExit) as error:  # argparse exits if it lacks an argument.
+            _advise_main_guard(error, code)
+            raise
 
-    def _skip(self) -> None:
-        """Handle an exception raised by a top-level statement."""
-        error = sys.exception()
-        assert error is not None
-        if isinstance(error, Fatal) or not isinstance(error, Exception | SystemExit):
-            raise error
-        self._skipped += 1
-        if self._skipped <= _WARNINGS_MAX and error.__traceback__ is not None:
-            where = f"{os.path.basename(self.path)}, line {error.__traceback__.tb_lineno}"
-            what = traceback.format_exception_only(error)[-1].strip()
-            outcome = "is skipped on this worker, and tasks get the submitter's globals"
-            warn(f"{where} {outcome}", what)
+
+def _advise_main_guard(error: BaseException, code: CodeType) -> None:
+    """Note which top-level statement of `code` has raised the error, unless a module that it imports already has."""
+    if isinstance(error, Fatal) or any(_ON_IMPORT in note for note in getattr(error, "__notes__", ())):
+        return
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        if frame.f_code is code:
+            where = f"{os.path.basename(code.co_filename)}, line {line}"
+            error.add_note(f"{where} {_ON_IMPORT}; if only the submitter needs to run it, {FIX}")
 
 
 def warn(message: str, detail: str = "") -> None:
@@ -240,30 +238,3 @@ def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
 def is_main_guard(statement: ast.stmt) -> bool:
     guards = ("__name__ == '__main__'", "'__main__' == __name__")
     return isinstance(statement, ast.If) and ast.unparse(statement.test) in guards
-
-
-class _WithoutTableWrites(ast.NodeTransformer):
-    """Replaces calls such as `pq.write_table(...)` with a raise, since `files_protected` cannot see native writes."""
-
-    def visit(self, node: ast.AST) -> Any:
-        match node:
-            case ast.FunctionDef() | ast.AsyncFunctionDef():
-                return node
-            case ast.Expr(value=ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name))) if _WRITES.fullmatch(name):
-                reason = ast.Constant(f"a worker's import must not write tables: {FIX}")
-                refusal = ast.Raise(ast.Call(ast.Name("PermissionError", ast.Load()), [reason], []))
-                return ast.fix_missing_locations(ast.copy_location(refusal, node))
-        if isinstance(node, ast.stmt | ast.Module):
-            return self.generic_visit(node)
-        return node
-
-
-def _compile_with_handlers(tree: ast.Module, file: str) -> CodeType:
-    """Compile a module, wrapping each top-level statement in its own `try` block."""
-    handler = ast.ExceptHandler(None, None, [ast.Expr(ast.Call(ast.Name(_ON_ERROR, ast.Load()), [], []))])
-    ast.fix_missing_locations(handler)
-    for number, statement in enumerate(tree.body):
-        is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-        if not (is_docstring or (isinstance(statement, ast.ImportFrom) and statement.module == "__future__")):
-            tree.body[number] = ast.copy_location(ast.Try([statement], [handler], [], []), statement)
-    return compile(tree, file, "exec", dont_inherit=True)

@@ -31,6 +31,7 @@ from jobrunner.shipping.bundle import (
 from jobrunner.shipping.loading.importing import is_installed
 from jobrunner.shipping.packing.local_modules import find_modules
 from jobrunner.shipping.packing.snapshot import JobSnapshot
+from jobrunner.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.storage.blobs import Spools
 
 _FILES_SHARE = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
@@ -59,6 +60,7 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes
     """Serialize a job as `pack_job` does, without side effects."""
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
+    refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     files = _side_files(job, spools, bytes_max // _FILES_SHARE)
     requirements = _requirements(job)
@@ -92,6 +94,12 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes
         allowed = f"{bytes_max} bytes of modules and packages, compressed (limits.job_bytes_max)"
         raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; allowed: {allowed}")
     return packed
+
+
+def _is_run(module: ModuleSource, snapshot: JobSnapshot) -> bool:
+    """Return False for a module that starts empty on workers, because its top level submits the job."""
+    saved = snapshot.modules.get(module.name)
+    return saved is None or saved.is_importable
 
 
 def _side_files(job: JobGraph, spools: Spools, bytes_max: int) -> list[SideFile]:

@@ -288,8 +288,6 @@ class JobSnapshot(Fingerprinter):
         numbers = {one: number for number, one in enumerate(values)}
         records = [self._value_record(one, numbers[one.group]) for one in values]
         modules = list(self.modules.values())
-        codes = set(self.codes)  # Excludes the wrappers of libraries.
-        variables = read_variables(one for one in self._functions.values() if one.__code__ in codes)
         snapshot = restore.SavedJob(
             modules=modules,
             submodules=self._submodules(),
@@ -298,7 +296,7 @@ class JobSnapshot(Fingerprinter):
             pickles=pickles,
             has_generators=bool(self.generators),
             settings=read_settings(),
-            variables=variables,
+            variables=read_variables(self.functions()),
         )
         return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
@@ -324,13 +322,14 @@ class JobSnapshot(Fingerprinter):
         """Return the globals and class attributes that the roots can reach."""
         return [one.value for one in self._values.values()]
 
-    def changed_values(self) -> list[str]:
-        """Describe the globals and class attributes whose objects have been modified since the snapshot was taken."""
-        return [
-            self._describe(one)
-            for one in list(self._values.values())
-            if self.fingerprint(one.value, is_ordered=not one.problem) != one.fingerprint
-        ]
+    def described_values(self) -> list[tuple[str, object]]:
+        """Return each of the `values` with its description, such as "global 'TOTAL' of __main__"."""
+        return [(self._describe(one), one.value) for one in self._values.values()]
+
+    def functions(self) -> list[FunctionType]:
+        """Return the reachable functions that are defined in the job's own modules."""
+        codes = set(self.codes)  # Excludes the wrappers of libraries.
+        return [function for function in self._functions.values() if function.__code__ in codes]
 
     def _submodules(self) -> list[str]:
         """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""

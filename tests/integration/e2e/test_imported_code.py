@@ -21,6 +21,7 @@ import pytest
 from jobrunner.testing import LocalCluster
 
 TASKS = 4
+MAIN_GUARD = 'move this under `if __name__ == "__main__":`'
 HEADER = """\
 import json, os, sys
 from jobrunner import Job, Step, task
@@ -83,13 +84,13 @@ STYLES = ["guard", "no guard", "cell"]
 
 @pytest.mark.parametrize("style", STYLES)
 def test_submitter_values_reach_every_task(project: Project, style: str) -> None:
-    """On the workers, most of these statements would evaluate differently or raise."""
+    """On the workers, most of these statements would evaluate differently."""
     project.write("stop.txt", "the a")
     project.write(
         "helper.py",
         """
         import os
-        RATE = int(os.environ["RATE"])
+        RATE = int(os.environ.get("RATE", 0))
         LEVEL = 0
         HIDDEN = 0
         TABLE = {}
@@ -102,16 +103,16 @@ def test_submitter_values_reach_every_task(project: Project, style: str) -> None
         from helper import TABLE
 
         parser = argparse.ArgumentParser()
-        parser.add_argument("--factor", type=int, required=True)
+        parser.add_argument("--factor", type=int)
         ARGS = parser.parse_args()
-        with open("stop.txt") as file:
-            STOP = set(file.read().split())
+        TEXT = open("stop.txt").read() if os.path.exists("stop.txt") else ""
+        STOP = set(TEXT.split())
         SOFT = os.environ.get("RATE", "unset")
         NOW = time.time_ns()
         LATE, NESTED = None, {"list": []}
         INNER = NESTED["list"]
 
-        def with_default(rate=os.environ["RATE"], *, soft=SOFT): return [rate, soft]
+        def with_default(rate=os.environ.get("RATE"), *, soft=SOFT): return [rate, soft]
         def scale(by): return lambda n: n * by
         scaled = scale(int(os.environ.get("RATE", 1)))
         @functools.cache
@@ -125,14 +126,14 @@ def test_submitter_values_reach_every_task(project: Project, style: str) -> None
             rate = SOFT
             late = None
         class Hard(Soft):
-            words = open("stop.txt").read()
+            words = TEXT
             def both(self): return [super().rate, self.words, self.late]
         @dataclasses.dataclass(frozen=True, slots=True)
         class Options:
             rate: str = SOFT
         @dataclasses.dataclass(frozen=True, slots=True)
         class Strict:
-            rate: str = os.environ["RATE"]
+            rate: str = os.environ.get("RATE")
         STRICT = Strict()
         class Mode(enum.Enum):
             ON = SOFT
@@ -262,9 +263,23 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
     assert "tasks use this worker's environment variable PATH" in done.stderr
 
 
-def test_submitter_warns_about_statement_that_workers_skip(project: Project) -> None:
-    done = project.start("RATE = os.environ['RATE']\njob = Job(map=lambda line: [(line, RATE)])")
-    assert done.returncode == 0 and "script.py, line 7 is skipped on this worker" in done.stderr
+@pytest.mark.parametrize(
+    ("statement", "error", "where"),
+    [
+        ("RATE = os.environ['RATE']", "KeyError: 'RATE'", "script.py, line 7"),
+        ("RATE = sys.argv[1:] or sys.exit(2)", "SystemExit", "script.py, line 7"),
+        ("from helper import RATE", "KeyError: 'RATE'", "helper.py, line 2"),
+    ],
+)
+def test_statement_that_raises_on_worker_fails_job_until_it_is_guarded(
+    project: Project, statement: str, error: str, where: str
+) -> None:
+    project.write("helper.py", "import os\nRATE = os.environ['RATE']")
+    job = "job = Job(map=lambda line: [('has rate', int(bool(RATE)))])"
+    done = project.start(f"{statement}\n{job}")
+    assert done.returncode != 0 and error in done.stderr
+    assert f"{where} failed when a worker imported the file" in done.stderr and MAIN_GUARD in done.stderr
+    assert project.run(job, f"{statement}\nsubmit(job)") == {"has rate": [1] * TASKS}
 
 
 def test_files_and_connections_opened_on_import_work_in_every_task(project: Project) -> None:
@@ -302,7 +317,8 @@ def test_indirectly_referenced_submitter_values_reach_tasks(project: Project) ->
         import dataclasses, functools
         import config, pyarrow as pa, pyarrow.parquet as pq
         TABLE_FILE = {str(project.directory / "table.parquet")!r}
-        pq.write_table(pa.table({{"rate": [os.environ.get("RATE", "unset")]}}), TABLE_FILE)
+        if __name__ == "__main__":
+            pq.write_table(pa.table({{"rate": [os.environ.get("RATE", "unset")]}}), TABLE_FILE)
 
         class Rule: pass
         class Above(Rule):
@@ -354,22 +370,39 @@ def test_random_numbers_differ_between_runs_and_in_lazily_imported_modules(proje
     assert len({*first["own"], *second["own"]}) == len({*first["spawned"], *second["spawned"]}) == 2 * TASKS
 
 
-def test_import_on_worker_starts_no_job_and_destroys_no_file(project: Project) -> None:
-    top = f"""
-        import pathlib, shutil, tempfile
+@pytest.mark.parametrize(
+    ("statement", "error"),
+    [
+        ("shutil.rmtree('kept', ignore_errors=True); os.mkdir('kept')", "must not delete or overwrite"),
+        ("pathlib.Path('kept/submitter').write_text(str(os.getpid()))", "must not delete or overwrite"),
+        ("submit(job, f'early-{os.getpid()}')", "cannot start a job or cluster during a worker's import"),
+    ],
+)
+def test_import_on_worker_starts_no_job_and_destroys_no_file(project: Project, statement: str, error: str) -> None:
+    (project.directory / "kept").mkdir()
+    top = f"""\
+        import pathlib, shutil
         os.chdir({str(project.directory)!r})
         os.environ["CLUSTER"] = {str(project.cluster.directory)!r}
-        shutil.rmtree("out", ignore_errors=True)
-        pathlib.Path("submitter").write_text(str(os.getpid()))
+        job = Job(map=lambda line: [(line, 1)])
+        {statement}
+    """
+    before = len(project.cluster.client.jobs())
+    done = project.start(top, "open('kept/submitter', 'w').write('mine')\nsubmit(job)")
+    assert done.returncode != 0 and error in done.stderr
+    assert "script.py, line 11 failed" in done.stderr and MAIN_GUARD in done.stderr
+    assert (project.directory / "kept/submitter").read_text() == "mine"
+    assert len(project.cluster.client.jobs()) == before + 1 + statement.count("submit(")
+
+
+def test_import_on_worker_may_delete_its_own_files(project: Project) -> None:
+    top = """
+        import pathlib, tempfile
         with tempfile.TemporaryDirectory() as own:
             pathlib.Path(own, "scratch").write_text("may be deleted")
         job = Job(map=lambda line: [("left", json.dumps(os.path.exists(own)))])
-        submit(job, f"early-{{os.getpid()}}")
     """
-    before = len(project.cluster.client.jobs())
-    output = project.run(top, "submit(job)\nsubmit(job, 'again')\nassert open('submitter').read() == str(os.getpid())")
-    assert output["left"] == [False] * TASKS
-    assert len(project.cluster.client.jobs()) == before + 3
+    assert project.run(top)["left"] == [False] * TASKS
 
 
 def test_state_is_isolated_per_task_unless_job_reuses_processes(project: Project) -> None:
