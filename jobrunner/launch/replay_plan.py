@@ -33,7 +33,7 @@ def plan_replay(
     if plan.resume is None:
         return plan, code
     if history is not None:
-        plan = with_reusable(plan, history)[0]
+        plan, _ = with_reusable(plan, history)
     assert plan.resume is not None
     upstream = {name: tasks for name, tasks in plan.resume.reusable.items() if history and name != attempt.stage}
     return replace(plan, resume=replace(plan.resume, bytes_max=0, checkpoint="", reusable=upstream)), code
@@ -48,7 +48,9 @@ def _history(plan: JobPlan, stores: Iterable[Store]) -> History | None:
     for store in stores:
         with contextlib.suppress(OSError, JobrunnerError):  # Those tasks run instead.
             history.add(store)
-    return history if history.runs else None
+    if not history.runs:
+        return None
+    return history
 
 
 def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | None) -> tuple[JobPlan, bytes]:

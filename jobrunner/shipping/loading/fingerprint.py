@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from contextvars import ContextVar
 from enum import EnumType
 from functools import lru_cache
+from itertools import chain
 from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
@@ -43,14 +44,14 @@ class Fingerprinter:
 
     def __init__(self) -> None:
         self.class_numbers: dict[int, int] = {}  # By id. These classes are identified by number, not by name.
-        self.generators: dict[int, Any] = {}  # All RNGs seen so far, by id.
+        self.generators: dict[int, object] = {}  # All RNGs seen so far, by id.
         self.size = 0
         self.has_own_instance = False
         self.handle: type | None = None  # Type of the last handle in the value. Handles are hashed by type only.
         self._is_ordered = True
         self._classes_by_name = False
         self._opaque = 0  # Number of unpicklable objects.
-        self._memo: dict[int, tuple[Any, Any]] = {}  # Keeps the objects alive, so that their ids stay unique.
+        self._memo: dict[int, tuple[object, object]] = {}  # Keeps the objects alive, so that their ids stay unique.
 
     def is_own(self, module: str | None) -> bool:
         """Return whether this module ships with the job."""
@@ -59,7 +60,7 @@ class Fingerprinter:
     def visit(self, value: Any) -> None:
         """Handle an object before its components are visited. Not called for small atoms."""
 
-    def fingerprint(self, value: Any, *, is_ordered: bool = True) -> bytes:
+    def fingerprint(self, value: object, *, is_ordered: bool = True) -> bytes:
         """Return the value's fingerprint. Unless `is_ordered`, ignore dict order, as `==` does.
 
         A value that is nested too deeply has an empty fingerprint, which callers must never treat as a match.
@@ -69,7 +70,8 @@ class Fingerprinter:
         self.handle = None
         self._is_ordered = is_ordered
         try:
-            return self._hash("", [value])[0]
+            (digest,) = self._hash("", [value])
+            return digest
         except RecursionError:
             return b""
         finally:
@@ -87,7 +89,9 @@ class Fingerprinter:
                 parts.append(vars(kind).get("model_config"))
         for name in _FIELD_LISTS:
             fields = vars(kind).get(name, ())
-            for field in fields.values() if isinstance(fields, dict) else fields:
+            if isinstance(fields, dict):
+                fields = fields.values()
+            for field in fields:
                 parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
         self._classes_by_name = True  # The worker has not resolved later classes yet.
         try:
@@ -112,41 +116,45 @@ class Fingerprinter:
         if kind in ATOMS:
             return value
         if known := self._memo.get(id(value)):
-            return known[1]
+            _, representation = known
+            return representation
         self.visit(value)
         self._memo[id(value)] = value, ("cycle",)
         if kind in (list, tuple):
             result = self._hash(kind.__name__, value)
         elif kind is dict and self._is_ordered:
             result = self._hash("dict", [*value, *value.values()])
-        elif kind in (dict, set, frozenset):
-            parts = None
-            if kind is dict:
-                parts = zip(map(self._of, value), map(self._of, value.values()), strict=True)
-            written = [marshal.dumps(part, _MARSHAL_VERSION) for part in parts or map(self._of, value)]
-            result = self._hash(kind.__name__, sorted(written))
+        elif kind is dict:
+            items = zip(map(self._of, value), map(self._of, value.values()), strict=True)
+            result = self._hash_unordered("dict", items)
+        elif kind in (set, frozenset):
+            result = self._hash_unordered(kind.__name__, map(self._of, value))
         else:
             result = self._of_object(value)
         self._memo[id(value)] = value, result
         return result
 
     def _hash(self, name: str, parts: Any) -> tuple[bytes]:
-        is_flat = ATOMS.issuperset(map(type, parts))
-        data = marshal.dumps((name, parts if is_flat else [self._of(part) for part in parts]), _MARSHAL_VERSION)
+        if ATOMS.issuperset(map(type, parts)):  # The fast path for large tables of plain values.
+            represented = parts
+        else:
+            represented = [self._of(part) for part in parts]
+        data = marshal.dumps((name, represented), _MARSHAL_VERSION)
         self.size += len(data)
         if len(data) > LARGE_ATOM_BYTES and len(parts) < _FEW_PARTS:
             for part in filter(is_large_atom, parts):
                 self.visit(part)
         return (hashlib.sha256(data).digest()[:16],)
 
+    def _hash_unordered(self, name: str, represented: Iterable[Any]) -> tuple[bytes]:
+        return self._hash(name, sorted(marshal.dumps(part, _MARSHAL_VERSION) for part in represented))
+
     def _of_object(self, value: Any) -> Any:
         kind = type(value)
         if issubclass(kind, type):
-            if self._classes_by_name:
-                number = None
-            else:
-                number = self.class_numbers.get(id(value))
-            return ("class", f"{_plain_name(value.__module__)}.{value.__qualname__}" if number is None else number)
+            if id(value) in self.class_numbers and not self._classes_by_name:
+                return "class", self.class_numbers[id(value)]
+            return "class", f"{_plain_name(value.__module__)}.{value.__qualname__}"
         if issubclass(kind, ModuleType):
             return "module", _plain_name(value.__name__)
         if kind is FunctionType:
@@ -170,7 +178,7 @@ class Fingerprinter:
     def _of_function(self, function: FunctionType) -> Any:
         if self.is_named(function):
             return "function", function.__module__, function.__qualname__
-        parts = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
+        parts: list[object] = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
         parts += [vars(function), _plain_name(function.__globals__.get("__name__"))]
         if module_of_globals(function) is None:  # Created by exec, so its globals are pickled with it.
             parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
@@ -188,15 +196,16 @@ class Fingerprinter:
             raise
         except Exception:  # Possibly a lock or a connection, or an error in a user-defined __reduce__.
             self._opaque += 1
-            parts = [kind, value.get(None) if kind is ContextVar else getattr(value, "__dict__", None)]
+            if kind is ContextVar:
+                parts = [kind, value.get(None)]
+            else:
+                parts = [kind, getattr(value, "__dict__", None)]
             is_container = kind in (ContextVar, threading.local)
         result = self._hash("object", parts)
         if id(kind) in self.class_numbers:
             self.has_own_instance = True
         elif self._opaque > opaque and not is_container:  # Handles, such as clients, differ per process.
-            if kind.__module__ in ("_thread", "threading"):
-                self.handle = self.handle
-            else:
+            if kind.__module__ not in ("_thread", "threading"):  # A lock has no state that is worth a warning.
                 self.handle = kind
             return "handle", kind.__qualname__
         return result
@@ -205,17 +214,27 @@ class Fingerprinter:
         """Return the components that pickle would save."""
         if type(value) is CachedFunction and not self.is_named(value):
             return [value.__wrapped__, value.cache_parameters()]
-        reducer = reduce_environment if value is os.environ else REDUCERS.get(type(value))
-        reduced = reducer(value) if reducer else reduce_validated_call(value) or value.__reduce_ex__(5)
+        reduced = _reduce_like_pickler(value)
         if isinstance(reduced, str):  # The name of a global.
             module = getattr(value, "__module__", None)
             self.visit(sys.modules.get(module or ""))
-            return [_plain_name(module), reduced, getattr(value, "__dict__", None) if self.is_own(module) else None]
+            attributes = None
+            if self.is_own(module):
+                attributes = getattr(value, "__dict__", None)
+            return [_plain_name(module), reduced, attributes]
         make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
         return [make, arguments, state, items and list(items), pairs and dict(pairs)]
 
 
-def reduce_environment(environment: Any) -> tuple[Any, ...]:
+def _reduce_like_pickler(value: object) -> Any:
+    if value is os.environ:
+        return reduce_environment(value)
+    if reducer := REDUCERS.get(type(value)):
+        return reducer(value)
+    return reduce_validated_call(value) or value.__reduce_ex__(5)
+
+
+def reduce_environment(environment: object) -> tuple[object, ...]:
     """Pickle `os.environ` by reference, because the submitter's variables may hold credentials."""
     return getattr, (os, "environ")
 
@@ -228,13 +247,12 @@ def has_foreign_metaclass(kind: type) -> bool:
     return type(kind).__module__ not in ("builtins", "abc", "enum")
 
 
-def look_up(owner: Any, path: str) -> Any:
+def look_up(owner: object, path: str) -> Any:
     """Return the attribute at a dotted path, or MISSING. The `__getattr__` of a module or class is not called."""
     for name in path.split("."):
         if owner is None or owner is MISSING:
             return MISSING
-        has_namespace = isinstance(owner, ModuleType | type)
-        if has_namespace:
+        if isinstance(owner, ModuleType | type):
             owner = vars(owner).get(name, MISSING)
         else:
             owner = getattr(owner, name, MISSING)
@@ -260,7 +278,7 @@ def nested_code(code: CodeType) -> Iterable[CodeType]:
 @lru_cache(maxsize=1024)
 def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
     """Return the distinct name operations, such as ("STORE_GLOBAL", "total"), including those of nested code."""
-    instructions = (one for each in nested_code(code) for one in dis.get_instructions(each))
+    instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
     named = (*dis.hasname, *dis.hasfree)
     return tuple(dict.fromkeys((one.opname, one.argval) for one in instructions if one.opcode in named))
 
@@ -270,7 +288,7 @@ def global_names(code: CodeType) -> list[str]:
     return [name for operation, name in operations(code) if "GLOBAL" in operation or operation == "LOAD_NAME"]
 
 
-def _plain_name(module: Any) -> Any:
+def _plain_name(module: str | None) -> str | None:
     if module == MAIN_ALIAS:
         return "__main__"
     return module

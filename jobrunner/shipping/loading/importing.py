@@ -48,6 +48,7 @@ def is_installed(file: str) -> bool:
 _IMPORTING = "JOBRUNNER_IMPORTING"  # An environment variable, so that `jobrunner run` in a subprocess inherits it.
 FIX = 'move this under `if __name__ == "__main__":`'
 _PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
+_OPEN_FLAGS = 2  # The position of the flags among the arguments of the event `open`.
 _importing_threads: list[int] = []  # Threads whose file operations are checked.
 _created: set[str] = set()  # Paths created by the import, which it may therefore modify.
 
@@ -99,17 +100,18 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if not _importing_threads or threading.get_ident() not in _importing_threads:
         return
     if event in ("os.mkdir", "open") and not isinstance(arguments[0], int):
-        creates = event == "os.mkdir" or arguments[2] & os.O_CREAT
+        creates = event == "os.mkdir" or arguments[_OPEN_FLAGS] & os.O_CREAT
         if creates and not os.path.lexists(arguments[0]):
             _created.add(os.path.abspath(os.fsdecode(arguments[0])))
-    if event == "open" and not arguments[2] & os.O_TRUNC:
+    if event == "open" and not arguments[_OPEN_FLAGS] & os.O_TRUNC:
         return
     if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which is checked itself.
         return
     for index in _PATH_ARGUMENTS.get(event, ()):
-        if not isinstance(arguments[index], int) and _holds_data(
-            path := os.path.abspath(os.fsdecode(arguments[index]))
-        ):
+        if isinstance(arguments[index], int):  # A file descriptor.
+            continue
+        path = os.path.abspath(os.fsdecode(arguments[index]))
+        if _holds_data(path):
             raise PermissionError(f"a worker's import must not delete or overwrite {path}")
 
 

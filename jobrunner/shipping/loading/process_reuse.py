@@ -50,10 +50,10 @@ _UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting o
 _ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR"})
 
 
-def may_leave_state(functions: Iterable[Any]) -> bool:
+def may_leave_state(functions: Iterable[object]) -> bool:
     """Return False only if calling these functions cannot affect a later task in the same process."""
     waiting = [one for function in functions for one in user_functions(function) if not _is_built_in(one)]
-    seen: dict[int, Any] = {}
+    seen: dict[int, object] = {}
     names: set[str] = set()
     modules: list[ModuleType] = []
     while waiting:
@@ -72,28 +72,32 @@ def may_leave_state(functions: Iterable[Any]) -> bool:
     return any("__getattr__" in vars(module) and not _is_stateless_module(module.__name__) for module in modules)
 
 
-def _is_built_in(function: Any) -> bool:
+def _is_built_in(function: object) -> bool:
     """Return whether this is a built-in jobrunner callable, which is copied for each task."""
     return type(function) is WordCounter or type(function).__module__ in (reducers.__name__, repartition.__name__)
 
 
-def _parts(value: Any, names: set[str]) -> Iterable[Any] | None:
+def _parts(value: Any, names: set[str]) -> Iterable[object] | None:
     """Return the objects reachable from a value, or None if it is stateful. Add the names it uses to `names`."""
     kind = type(value)
     if kind in _IMMUTABLE or _is_stateless(value):
         return ()
     if kind in (tuple, frozenset):
-        return () if ATOMS.issuperset(map(type, value)) else value
+        if ATOMS.issuperset(map(type, value)):  # Spares a large table of constants the search.
+            return ()
+        return tuple(value)
     if kind is partial:
         return [value.func, *value.args, *value.keywords.values(), *vars(value).values()]
     if kind in (MethodType, BuiltinFunctionType) and global_generator_name(value.__self__):
         return ()
     if kind is BuiltinFunctionType and not isinstance(value.__self__, ModuleType | None):
         return [value.__self__]
-    return _function_parts(value, names) if kind is FunctionType else None
+    if kind is FunctionType:
+        return _function_parts(value, names)
+    return None
 
 
-def _function_parts(function: FunctionType, names: set[str]) -> list[Any] | None:
+def _function_parts(function: FunctionType, names: set[str]) -> list[object] | None:
     code = function.__code__
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
     for operation, name in operations(code):
@@ -111,7 +115,7 @@ def _function_parts(function: FunctionType, names: set[str]) -> list[Any] | None
     return parts + [function.__globals__.get(name, vars(builtins).get(name)) for name in global_names(code)]
 
 
-def _is_stateless(value: Any) -> bool:
+def _is_stateless(value: object) -> bool:
     """Return whether this is a function or class of a stateless module."""
     if any(value is function for function in _STATELESS_FUNCTIONS):
         return True
@@ -122,9 +126,11 @@ def _is_stateless(value: Any) -> bool:
         return False
     module = getattr(value, "__module__", None)
     name = getattr(value, "__name__", None)
-    if not (isinstance(module, str) and isinstance(name, str) and _is_stateless_module(module.lstrip("_"))):
+    if not isinstance(module, str) or not isinstance(name, str):
         return False
-    return not _UNSAFE_NAMES.fullmatch(name) and look_up(sys.modules.get(module), name) is value
+    if not _is_stateless_module(module.lstrip("_")) or _UNSAFE_NAMES.fullmatch(name):  # Such as `_functools`.
+        return False
+    return look_up(sys.modules.get(module), name) is value
 
 
 def _is_stateless_module(name: str) -> bool:

@@ -86,7 +86,7 @@ def make_function(code: CodeType, module: ModuleType, closure: tuple[CellType, .
     return FunctionType(code, vars(module), closure=closure)
 
 
-def set_attributes(target: Any, attributes: dict[str, Any]) -> None:
+def set_attributes(target: object, attributes: dict[str, object]) -> None:
     for name, value in attributes.items():
         setattr(target, name, value)
 
@@ -111,8 +111,8 @@ class _Restorer(Fingerprinter):
         self._modules: dict[str, ModuleType] = {}
         self._classes: dict[int, type] = {}
         self._unset: list[tuple[type, str, bytes]] = []  # Internals of rebuilt classes.
-        self._values: list[Any] = []
-        self._kept: dict[int, Any] = {}  # Imported objects that matched a SavedValue, by id.
+        self._values: list[object] = []
+        self._kept: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
 
     def is_own(self, module: str | None) -> bool:
         return module in self._modules or module == MAIN_ALIAS
@@ -130,19 +130,8 @@ class _Restorer(Fingerprinter):
                 importlib.import_module(name)
         register_classes([self._class(number) for number in range(len(snapshot.classes))])
         self._set_internals(is_last_try=False)
-        # Compare all values before replacing any, because one may contain another.
-        imported = [self._find_equal(value) for value in snapshot.values]
-        replaced = {value.group for value, found in zip(snapshot.values, imported, strict=True) if found is MISSING}
-        pinned = {value.group for value in snapshot.values if value.problem}  # Only the import can create these.
         pickles = _Unpickler(snapshot.pickles, self._resolve)
-        for value, found in zip(snapshot.values, imported, strict=True):
-            shipped = MISSING if value.problem else pickles.load()
-            is_replaced = found is MISSING or (value.group in replaced and value.group not in pinned)
-            self._values.append(shipped if is_replaced else found)
-            if replaced and type(found) is CachedFunction:  # Cached results may depend on replaced values.
-                found.cache_clear()
-            for place in value.places:
-                self._assign(place, self._values[-1])
+        self._restore_values(pickles)
         self._set_internals(is_last_try=True)
         functions = pickles.load()
         apply_settings(snapshot.settings)
@@ -153,6 +142,30 @@ class _Restorer(Fingerprinter):
             adopt_generators(self.generators.values())
         return functions
 
+    def _restore_values(self, pickles: _Unpickler) -> None:
+        """Give each variable the imported object if that equals the submitter's value, or else the pickled one."""
+        values = self._snapshot.values
+        # Compare all values before replacing any, because one may contain another.
+        imported = [self._find_equal(value) for value in values]
+        differing = {value.group for value, found in zip(values, imported, strict=True) if found is MISSING}
+        pinned = {value.group for value in values if value.problem}  # Only the import can create these.
+        replaced = differing - pinned
+        for value, found in zip(values, imported, strict=True):
+            chosen = found
+            if not value.problem:
+                shipped = pickles.load()  # Even if it is not used, because the pickles form one stream.
+                if found is MISSING or value.group in replaced:
+                    chosen = shipped
+            self._values.append(chosen)
+            if differing and type(found) is CachedFunction:  # Cached results may depend on replaced values.
+                found.cache_clear()
+            for place in value.places:
+                self._assign(place, chosen)
+
+    def _look_up(self, place: Place) -> Any:
+        _, path = place
+        return look_up(self._owner(place), path)
+
     def _resolve(self, reference: tuple[str, Any]) -> Any:
         kind, key = reference
         if kind == "module":
@@ -161,22 +174,24 @@ class _Restorer(Fingerprinter):
             return self._class(key)
         return self._values[key]
 
-    def _owner(self, place: Place) -> Any:
-        if isinstance(place[0], str):
-            return self._modules[place[0]]
-        return self._classes[place[0]]
+    def _owner(self, place: Place) -> ModuleType | type:
+        owner, _ = place
+        if isinstance(owner, str):
+            return self._modules[owner]
+        return self._classes[owner]
 
-    def _assign(self, place: Place, value: Any) -> None:
-        owner = self._owner(place)
-        name = place[1]
-        if "." not in name and look_up(owner, name) is not value:  # Dotted paths into a Job are read-only.
-            setattr(owner, name, value)
+    def _assign(self, place: Place, value: object) -> None:
+        _, path = place
+        if "." not in path and self._look_up(place) is not value:  # Dotted paths into a Job are read-only.
+            setattr(self._owner(place), path, value)
 
     def _class(self, number: int) -> type:
         if number in self._classes:
             return self._classes[number]
         record = self._snapshot.classes[number]
-        kind: Any = MISSING if record.place is None else look_up(self._owner(record.place), record.place[1])
+        kind = MISSING
+        if record.place is not None:
+            kind = self._look_up(record.place)
         if not isinstance(kind, type) or id(kind) in self.class_numbers or self.shape(kind) != record.shape:
             if record.skeleton is None:
                 raise Fatal(
@@ -205,11 +220,13 @@ class _Restorer(Fingerprinter):
 
     def _find_equal(self, value: SavedValue) -> Any:
         """Return the imported object that equals the value, or MISSING if the pickled value should be used."""
-        found = [look_up(self._owner(place), place[1]) for place in value.places]
+        found = [self._look_up(place) for place in value.places]
         candidates = {id(one): one for one in found if one is not MISSING}
         for one in candidates.values():
             is_taken = id(one) in self._kept and not value.problem  # Distinct objects in the submitter.
-            if not is_taken and self.fingerprint(one, is_ordered=not value.problem) == value.fingerprint != b"":
+            if is_taken or not value.fingerprint:  # A value that is nested too deeply has no fingerprint.
+                continue
+            if self.fingerprint(one, is_ordered=not value.problem) == value.fingerprint:
                 self._kept[id(one)] = one
                 return one
         if not value.problem:
@@ -218,8 +235,8 @@ class _Restorer(Fingerprinter):
             if one is None and value.is_assigned:  # For example, a connection that each process opens lazily.
                 return None
             if value.may_differ or self._is_incomparable(one):
-                warn(f"{value.name} cannot be compared with the submitter's value; tasks use the one "
-                     "created by this worker's import")  # fmt: skip
+                consequence = "tasks use the one created by this worker's import"
+                warn(f"{value.name} cannot be compared with the submitter's value; {consequence}")
                 return one
         outcome = "does not set it"
         if candidates:
@@ -230,7 +247,7 @@ class _Restorer(Fingerprinter):
             "function with functools.cache"
         )
 
-    def _is_incomparable(self, value: Any) -> bool:
+    def _is_incomparable(self, value: object) -> bool:
         """Return whether even a copy has a different fingerprint. PyTorch tensors, for example, pickle an address."""
         fingerprint = self.fingerprint(value, is_ordered=False)
         if not fingerprint:

@@ -79,7 +79,10 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
 
 def _write(file: SideFile, path: str) -> None:
     with open(path, "xb") as written:
-        written.writelines(read_stored(file.data) if file.is_stored else [file.data])
+        if file.is_stored:
+            written.writelines(read_stored(file.data))
+        else:
+            written.write(file.data)
 
 
 def _unpack(archive: SideFile, path: str) -> None:

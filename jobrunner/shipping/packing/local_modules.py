@@ -149,18 +149,17 @@ class _ModuleSearch:
             assert spec is not None, name
             if spec.submodule_search_locations is None:
                 search = None
-            else:
-                search = [*spec.submodule_search_locations]
-            if search is None:
                 package = name.rpartition(".")[0]
             else:
+                search = [*spec.submodule_search_locations]
                 package = name
             if not spec.has_location:
                 self._found[name] = ModuleSource(name, "", search=search)
                 continue
             assert spec.origin is not None, name
-            # The pytest loader provides neither source nor code.
-            loader: Any = spec.loader if hasattr(spec.loader, "get_code") else SourceFileLoader(name, spec.origin)
+            loader: Any = spec.loader
+            if not hasattr(loader, "get_code"):  # The pytest loader provides neither source nor code.
+                loader = SourceFileLoader(name, spec.origin)
             source = loader.get_data(spec.origin)
             self._found[name] = ModuleSource(
                 name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
@@ -189,12 +188,9 @@ class _ModuleSearch:
                 return None
             return importlib.util.find_spec(name)
         package = self._spec(above)
-        search = None
-        if package is not None:
-            search = package.submodule_search_locations
-        if search is None:
+        if package is None or package.submodule_search_locations is None:
             return None
-        return PathFinder.find_spec(name, search)
+        return PathFinder.find_spec(name, package.submodule_search_locations)
 
 
 def _is_installed_here(name: str) -> bool:
@@ -213,10 +209,9 @@ def _loaded() -> list[str]:
 def _loaded_spec(name: str) -> ModuleSpec | None:
     """Return the spec of the imported module `name`, or None for `__main__` and module aliases."""
     module = sys.modules.get(name)
-    # Avoid getattr, which would trigger the import of a lazy module.
-    spec = None
-    if isinstance(module, ModuleType):
-        spec = module.__dict__.get("__spec__")
+    if not isinstance(module, ModuleType):
+        return None
+    spec = module.__dict__.get("__spec__")  # getattr would trigger the import of a lazy module.
     if isinstance(spec, ModuleSpec) and spec.name == name:
         return spec
     return None
@@ -236,10 +231,18 @@ def _is_local(spec: ModuleSpec) -> bool:
         return True
     if is_installed(file):
         return False
-    root = os.path.dirname(file)
-    for _ in range(spec.name.count(".") + (spec.submodule_search_locations is not None)):
-        root = os.path.dirname(root)
+    root = import_root(spec.name, file, is_package=spec.submodule_search_locations is not None)
     return not _has_packages(root)
+
+
+def import_root(name: str, file: str, *, is_package: bool) -> str:
+    """Return the entry of sys.path under which the module `name` is found in `file`."""
+    root = os.path.dirname(file)
+    for _ in range(name.count(".")):
+        root = os.path.dirname(root)
+    if is_package:
+        return os.path.dirname(root)
+    return root
 
 
 @cache
@@ -269,7 +272,8 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
             yield name, members or ()
         elif package:
             above = package.rsplit(".", level - 1)[0]
-            yield f"{above}.{name}" if name else above, members or ()
+            absolute = f"{above}.{name}".rstrip(".")  # In `from . import x`, the name is empty.
+            yield absolute, members or ()
 
 
 @lru_cache(maxsize=256)

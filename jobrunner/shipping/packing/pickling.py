@@ -29,7 +29,7 @@ from jobrunner.shipping.bundle import (
     pickle_code,
 )
 from jobrunner.shipping.loading.importing import is_installed
-from jobrunner.shipping.packing.local_modules import find_modules
+from jobrunner.shipping.packing.local_modules import find_modules, import_root
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.storage.blobs import Spools
@@ -77,7 +77,9 @@ def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes
         reuse_processes=job.keeps_processes,
     )
     sizes = {module.name: len(module.source) for module in modules}
-    sizes |= {file.name: len(file.data) for file in [*files, *(requirements.packages if requirements else ())]}
+    sizes |= {file.name: len(file.data) for file in files}
+    if requirements:
+        sizes |= {package.name: len(package.data) for package in requirements.packages}
     taken = sum(sizes.values()) + sum(map(len, texts.values()))
     if taken > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
         taken = len(pack_code(bundle))
@@ -158,10 +160,8 @@ def _sys_path(job: JobGraph) -> list[str]:
         file = getattr(module, "__file__", None)
         if module is None or file is None or module.__name__ == "__main__":
             continue
-        root = os.path.dirname(os.path.abspath(file))
-        for _ in range(module.__name__.count(".") + (os.path.basename(file) == "__init__.py")):
-            root = os.path.dirname(root)
-        paths.append(root)
+        is_package = os.path.basename(file) == "__init__.py"
+        paths.append(import_root(module.__name__, os.path.abspath(file), is_package=is_package))
     installed = {os.path.abspath(path) for path in sys.path if path.endswith(("site-packages", "dist-packages"))}
     return [path for path in dict.fromkeys(paths) if path not in installed and os.path.isdir(path)]
 

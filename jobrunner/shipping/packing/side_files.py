@@ -39,18 +39,22 @@ def read_side_files(job: JobGraph, spools: Spools, *, bytes_max: int) -> list[Si
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
     references = {}
     if large:
-        spools.check_room(f"{found[by_size[-1]].key}: {found[by_size[-1]].path}", sum(found[n].size for n in large))
+        largest = found[by_size[-1]]
+        spools.check_room(f"{largest.key}: {largest.path}", sum(found[name].size for name in large))
         spool = spools.create("<files>")
         offsets = {name: spool.append(_chunks(found[name])) for name in large}
         spool.finish()
         references = {name: spool.reference(offsets[name]) for name in large}
     return [
         SideFile(
-            name, references.get(name) or b"".join(_chunks(file)), archive=file.key == "archives",
-            executable=os.access(file.path, os.X_OK), is_stored=name in references,
+            name=name,
+            data=references.get(name) or b"".join(_chunks(file)),
+            archive=file.key == "archives",
+            executable=os.access(file.path, os.X_OK),
+            is_stored=name in references,
         )
         for name, file in found.items()
-    ]  # fmt: skip
+    ]
 
 
 def _find_files(job: JobGraph) -> dict[str, _Found]:
@@ -88,11 +92,12 @@ def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
     if "#" in given and not os.path.exists(given):
         path, _, name = given.rpartition("#")
     else:
-        path, _, name = (given, "", "")
+        path = given
+        name = ""
     if "://" in path:
         raise SpecError(f"{key}: found {path!r}, allowed: local files; open URLs in the function instead")
-    files = list(dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None))
-    files = [file for file in files if os.path.exists(file)]
+    candidates = dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None)
+    files = [file for file in candidates if os.path.exists(file)]
     if not files:
         raise SpecError(f"{key}: found {path!r}, but there is no such file" + (f", nor in {home}" if home else ""))
     if len(files) > 1 and not os.path.samefile(*files):

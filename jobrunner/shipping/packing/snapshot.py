@@ -71,7 +71,7 @@ logger = logging.getLogger(__name__)
 class ReachedValue(msgspec.Struct, eq=False):
     """A global or class attribute that the functions can reach."""
 
-    value: Any
+    value: object
     places: list[Place] = msgspec.field(default_factory=list)
     fingerprint: bytes = b""
     rank: tuple[bool, int] = (False, 0)  # Orders components before containers, and methods before instances.
@@ -103,9 +103,9 @@ class JobSnapshot(Fingerprinter):
         self.roots = roots
         self.home = home
         self._reading: ReachedValue | None = None
-        self._holders: dict[int, tuple[Any, ReachedValue]] = {}  # Instance id -> first value that contains it.
+        self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
-        self._annotations: list[Any] = []  # Pickled with their functions, but not compared.
+        self._annotations: list[object] = []  # Pickled with their functions, but not compared.
         self._own: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
         self._values: dict[int, ReachedValue] = {}
@@ -144,26 +144,25 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._libraries[value.__name__] = None
             return
-        if self._reading and (kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))):
-            first = self._holders.setdefault(id(value), (value, self._reading))[1].group
-            group = self._reading.group
-            if first is not group:
-                group.linked = first
+        if self._reading and self._has_identity(kind):
+            _, holder = self._holders.setdefault(id(value), (value, self._reading))
+            if holder.group is not self._reading.group:
+                self._reading.group.linked = holder.group
         if kind is FunctionType and id(value) not in self._functions and not self.is_named(value):
             self._add_function(value)
-        if id(value) not in self._values and value is not None and (kind is not tuple or value):
+        is_singleton = value is None or (kind is tuple and not value)  # Unrelated globals share such an object.
+        if id(value) not in self._values and not is_singleton:
             for place in self._globals.get(id(value), ()):
                 self._add_value(value, place)
 
+    def _has_identity(self, kind: type) -> bool:
+        """Return whether the job may compare instances by identity, so that values which share one must stay so."""
+        return kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))
+
     def _read_all(self) -> None:
         while True:
-            for name, module in list(self._module_values.items()):
-                is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
-                self._add_globals(name, _public(module) if is_dynamic else [*self.names, "__getattr__"])
-            for base in self.classes if "__subclasses__" in self.names else ():
-                subclasses: list[type] = type.__subclasses__(base)
-                for subclass in subclasses:
-                    self._add_class(subclass)
+            self._add_module_attributes()
+            self._add_subclasses()
             if not self._unread and not self._annotations and len(self._shapes) == len(self.classes):
                 return
             while len(self._shapes) < len(self.classes):
@@ -176,6 +175,22 @@ class JobSnapshot(Fingerprinter):
                 self._reading = self._unread.pop()
                 self._read_value(self._reading)
             self._reading = None
+
+    def _add_module_attributes(self) -> None:
+        """Add the attributes that the functions may read from the modules that they can reach."""
+        for name, module in list(self._module_values.items()):
+            if READS_ANY_ATTRIBUTE.isdisjoint(self.names):
+                self._add_globals(name, [*self.names, "__getattr__"])
+            else:
+                self._add_globals(name, _public(module))
+
+    def _add_subclasses(self) -> None:
+        if "__subclasses__" not in self.names:
+            return
+        for base in self.classes:  # The list grows, so this also finds the subclasses of subclasses.
+            subclasses: list[type] = type.__subclasses__(base)
+            for subclass in subclasses:
+                self._add_class(subclass)
 
     def _read_value(self, one: ReachedValue) -> None:
         one.fingerprint = self.fingerprint(one.value)
@@ -216,8 +231,10 @@ class JobSnapshot(Fingerprinter):
         self._add_imports(codes, function.__globals__.get("__package__") or "")
         if module is not None:
             self._add_module(module.__name__)
-            is_dynamic = self._reads_any_global(code, names)
-            self._add_globals(module.__name__, _public(module) if is_dynamic else global_names(code))
+            if self._reads_any_global(code, names):
+                self._add_globals(module.__name__, _public(module))
+            else:
+                self._add_globals(module.__name__, global_names(code))
             if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
                 texts = " ".join(const for one in codes for const in one.co_consts if isinstance(const, str))
                 self._add_globals(module.__name__, _NAME_IN_TEXT.findall(texts))
@@ -239,7 +256,7 @@ class JobSnapshot(Fingerprinter):
             if name in namespace and (not _is_special(name) or name in ("__getattr__", "__version__")):
                 self._add_value(namespace[name], (module, name))
 
-    def _add_value(self, value: Any, place: Place) -> None:
+    def _add_value(self, value: object, place: Place) -> None:
         one = self._values.get(id(value))
         if one is None:
             one = self._values[id(value)] = ReachedValue(value)
@@ -264,12 +281,13 @@ class JobSnapshot(Fingerprinter):
 
     def _internals(self, kind: type) -> dict[str, Any]:
         """Return the attributes that are needed only to rebuild the class."""
-        state = _reduce_class(kind)[2][0]
-        return {
+        _, _, (attributes, _), *_ = _reduce_class(kind)
+        internals = {
             name: value
-            for name, value in state.items()
+            for name, value in attributes.items()
             if name != "_abc_impl" and not _is_ordinary_attribute(kind, name, value)
-        } | {"__qualname__": kind.__qualname__}
+        }
+        return internals | {"__qualname__": kind.__qualname__}
 
     # --- pickling ----------------------------------------------------------------------------------------------------
 
@@ -302,7 +320,8 @@ class JobSnapshot(Fingerprinter):
 
     def _value_record(self, one: ReachedValue, group: int) -> restore.SavedValue:
         name = self._describe(one)
-        is_assigned = one.places[0][1] in self._assigned
+        _, variable = one.places[0]
+        is_assigned = variable in self._assigned
         if one.problem and one.handle is not None:
             kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
             logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
@@ -367,7 +386,7 @@ class JobSnapshot(Fingerprinter):
         for one in sorted(filter(self._may_be_imported, sizes), key=lambda one: -sizes[one]):
             if total > bytes_max:
                 one.problem = too_large
-                total = total - sizes[one]
+                total -= sizes[one]
         for one in values:
             one.is_too_large = one.problem == too_large
             if one.problem and not self._may_be_imported(one):
@@ -379,8 +398,18 @@ class JobSnapshot(Fingerprinter):
                 one.fingerprint = self.fingerprint(one.value, is_ordered=False)
 
     def _may_be_imported(self, one: ReachedValue) -> bool:
-        places = (place if isinstance(place[0], str) else self._class_place(place[0]) for place in one.places)
-        return any(place is not None and self.modules[str(place[0])].is_importable for place in places)
+        modules = (self._module_of(owner) for owner, _ in one.places)
+        return any(module is not None and self.modules[module].is_importable for module in modules)
+
+    def _module_of(self, owner: str | int) -> str | None:
+        """Return the module in which a worker finds the owner of a place, or None for a class without a name."""
+        if isinstance(owner, str):
+            return owner
+        place = self._class_place(owner)
+        if place is None:
+            return None
+        module, _ = place
+        return str(module)
 
     def _class_place(self, number: int) -> Place | None:
         kind = self.classes[number]
@@ -389,7 +418,7 @@ class JobSnapshot(Fingerprinter):
         return next(iter(self._globals.get(id(kind), ())), None)
 
     def _class_record(self, number: int, bytes_max: int) -> restore.SavedClass:
-        def pickled(value: Any) -> bytes:
+        def pickled(value: object) -> bytes:
             sink = _LimitedBuffer(bytes_max)
             _SnapshotPickler(sink, self, {}).dump(value)
             return sink.getvalue()
@@ -420,22 +449,22 @@ class JobSnapshot(Fingerprinter):
 class _Call:
     """An object that unpickles as the result of a function call."""
 
-    def __init__(self, function: Any, arguments: tuple[Any, ...]) -> None:
+    def __init__(self, function: object, arguments: tuple[object, ...]) -> None:
         self._call = function, arguments
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return self._call
 
 
 class _SnapshotPickler(CodePickler):
     """A pickler that stores the job's modules, classes and `earlier` values by reference."""
 
-    def __init__(self, file: Any, snapshot: JobSnapshot, earlier: Mapping[int, int]) -> None:
+    def __init__(self, file: io.BytesIO, snapshot: JobSnapshot, earlier: Mapping[int, int]) -> None:
         super().__init__(file)
         self._snapshot = snapshot
         self._earlier = earlier
 
-    def persistent_id(self, value: Any) -> tuple[str, Any] | None:
+    def persistent_id(self, value: Any) -> tuple[str, int | str] | None:
         kind = type(value)
         if kind in ATOMS and not is_large_atom(value):
             return None
@@ -481,7 +510,7 @@ class _LimitedBuffer(io.BytesIO):
     def __init__(self, bytes_max: int) -> None:
         super().__init__()
         self._bytes_max = bytes_max
-        self._compressor: Any = None
+        self._compressor: zlib._Compress | None = None
         self._compressed = 0
 
     def write(self, data: Any) -> int:
@@ -493,7 +522,8 @@ class _LimitedBuffer(io.BytesIO):
             chunk = view[start : start + _CHUNK_BYTES]
             super().write(chunk)
             if self._compressor is None and self.tell() > self._bytes_max:
-                self._compressor, chunk = zlib.compressobj(1), self.getvalue()
+                self._compressor = zlib.compressobj(1)
+                chunk = self.getvalue()  # Compression starts only now, so it must catch up.
             if self._compressor is not None:
                 self._compressed += len(self._compressor.compress(chunk) + self._compressor.flush(zlib.Z_SYNC_FLUSH))
                 if self._compressed > self._bytes_max:
@@ -505,7 +535,7 @@ def _reduce_class(kind: type) -> Any:
     return cloudpickle.cloudpickle._dynamic_class_reduce(kind)
 
 
-def _annotations(function: FunctionType) -> dict[str, Any]:
+def _annotations(function: FunctionType) -> dict[str, object]:
     try:
         return function.__annotations__
     except Exception:  # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
@@ -520,7 +550,7 @@ def _public(module: ModuleType) -> list[str]:
     return [name for name in list(vars(module)) if isinstance(name, str) and not _is_special(name)]
 
 
-def _is_ordinary_attribute(kind: type, name: str, value: Any) -> bool:
+def _is_ordinary_attribute(kind: type, name: str, value: object) -> bool:
     """Return False for class attributes that are internal to Python or to a metaclass."""
     if isinstance(value, _METHODS):
         return name not in ("__annotate__", "__annotate_func__", "__dict__", "_new_member_", "__new_member__")

@@ -22,22 +22,18 @@ _CERTAIN_WRITE = f"(write|sink)_({_FORMATS})|to_(csv|feather|parquet)"
 
 def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -> None:
     """Raise SpecError if a worker that imports the `roots` would repeat a write of the submitter."""
-    if not any(module.was_imported and _mentions_write(module.source) for module in modules):
+    if not any(module.was_imported and re.search(_WRITE.encode(), module.source) for module in modules):
         return  # Most jobs need no syntax tree.
     unread = {module.name: module for module in modules if module.was_imported}
-    pending = [MAIN_ALIAS if name == "__main__" else name for name in roots]
+    pending = list(roots)
+    if "__main__" in pending:
+        pending.append(MAIN_ALIAS)
     while pending:
         for name in accumulate(pending.pop().split("."), "{}.{}".format):
             if (module := unread.pop(name, None)) is not None:
                 nodes = _top_level_of(module)
                 _refuse_writes(nodes, module.file)
                 pending += _imports(nodes, module)
-
-
-def _mentions_write(source: bytes) -> bool:
-    """Return True if a call may write. `re` is avoided until then, because compiling a pattern is slow."""
-    has_prefix = any(prefix in source for prefix in (b"write_", b"sink_", b"to_"))
-    return has_prefix and re.search(_WRITE.encode(), source) is not None
 
 
 def _top_level_of(module: ModuleSource) -> list[ast.AST]:
