@@ -24,6 +24,7 @@ from datetime import datetime
 from pathlib import Path
 
 from benchmarks.wordcount_python import gen
+from jobrunner.system.clock import parse_rfc3339
 from jobrunner.testing.local import LocalCluster
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "wordcount.py"
@@ -60,8 +61,8 @@ def warm(cluster: LocalCluster, root: Path, source: Path, number: int, phases: P
     handle.wait()
     phases["wait returned"].append(time.time() - began)
     for event in handle.history().events:
-        where = f"{event.stage} " if event.stage else ""
-        phases[f"  {where}{event.what}"].append(max(0.0, event.at_ms / 1000 - began))
+        where = f"{event.task.partition('/')[0]} " if event.task else ""
+        phases[f"  {where}{event.what}"].append(max(0.0, parse_rfc3339(event.at) / 1000 - began))
 
 
 def show(title: str, phases: Phases) -> None:

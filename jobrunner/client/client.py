@@ -21,19 +21,14 @@ from jobrunner.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.graph.stages import FrontEnd
 from jobrunner.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.protocol.client import (
-    ClusterEventLog,
-    ClusterInfo,
     FindJobs,
     GetCluster,
     GetClusterEvents,
-    JobList,
     JobsFound,
     JobState,
-    JobStatus,
     ListJobs,
     TransferLeadership,
     Transferred,
-    limit_note_of,
 )
 from jobrunner.protocol.cluster import (
     Draining,
@@ -49,9 +44,11 @@ from jobrunner.protocol.cluster import (
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
+from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobList, JobStatus, limit_note_of
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request
+from jobrunner.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
     from jobrunner.client.doctor import DoctorReport
@@ -203,8 +200,8 @@ class Client:
             request = msgspec.structs.replace(request, until_ms=round(until.timestamp() * 1000))
         page = self.connection.call(request, JobList)
         jobs = [*page.jobs]
-        while page.more:
-            page = self.connection.call(msgspec.structs.replace(request, after=page.last), JobList)
+        while page.next is not None:
+            page = self.connection.call(msgspec.structs.replace(request, after=page.next), JobList)
             jobs += page.jobs
         return jobs
 
@@ -223,16 +220,16 @@ class Client:
         stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
         committed = (one for one in jobs if one.output == output and not limit_note_of(one))  # Trials do not count.
-        return KeptWork(stores, max((one.submitted_ms for one in committed), default=-1))
+        return KeptWork(stores, max((parse_rfc3339(one.submitted_at) for one in committed), default=-1))
 
-    def cluster_history(self) -> ClusterEventLog:
+    def cluster_history(self) -> ClusterHistory:
         """Return the cluster event log: the retained worker and master events, oldest first."""
-        found = self.connection.call(GetClusterEvents(), ClusterEventLog)
+        found = self.connection.call(GetClusterEvents(), ClusterHistory)
         events = [*found.events]
-        while found.more:
-            found = self.connection.call(GetClusterEvents(events[-1].number), ClusterEventLog)
+        while found.next is not None:
+            found = self.connection.call(GetClusterEvents(found.next), ClusterHistory)
             events += found.events
-        return ClusterEventLog(events, found.dropped)
+        return ClusterHistory(events, found.dropped)
 
     def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
         """Stop scheduling new attempts on a worker, or resume with `on=False`.
@@ -356,10 +353,10 @@ class Client:
         """
         page = self.connection.call(ListLocks(prefix), LockList)
         locks = [*page.locks]
-        while page.more:
-            page = self.connection.call(ListLocks(prefix, after=locks[-1].name), LockList)
+        while page.next is not None:
+            page = self.connection.call(ListLocks(prefix, after=page.next), LockList)
             locks += page.locks
-        return LockList(locks, False, page.forced, page.now_ms)
+        return LockList(locks, page.forced)
 
     def release_lock(self, name: str, *, reason: str) -> "list[LockOwner]":
         """Force-release a lock and return its former holders, which find out at their next keepalive.
@@ -373,6 +370,7 @@ class Client:
         if lock.job:
             raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
         for holder in lock.holders:
+            assert holder.token is not None
             self.connection.call(ForceRelease(name, holder.token, reason), Ack)
         return lock.holders
 

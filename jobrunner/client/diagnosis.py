@@ -9,9 +9,9 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from jobrunner.protocol.client import ClusterInfo
 from jobrunner.protocol.doctor import CheckFailed, HostFacts, UrlComparison, UrlSample
-from jobrunner.protocol.views import View
+from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.values import Value
 from jobrunner.storage.urls import is_local, shown_url
 
 SKEW_MS_MAX = 2_000
@@ -34,7 +34,7 @@ class Node(msgspec.Struct, frozen=True, order=True):
 CLIENT = Node("client")
 
 
-class Problem(View, frozen=True):
+class Problem(Value, frozen=True):
     """A problem and its fix. `workers` and `masters` list the ids of the affected nodes."""
 
     check: CheckName

@@ -14,7 +14,7 @@ from jobrunner.client import diagnosis
 from jobrunner.client.cluster_connection import ClusterConnection
 from jobrunner.client.diagnosis import CLIENT, Node, Problem
 from jobrunner.errors import SpecError
-from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.doctor import (
     DIALS_MAX,
     TIMEOUT_MS_MAX,
@@ -33,7 +33,8 @@ from jobrunner.protocol.doctor import (
     UrlComparison,
     UrlSample,
 )
-from jobrunner.protocol.views import View
+from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.values import Value
 from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import is_text, plain_url, refuse_password, scheme_of, shown_url
@@ -51,7 +52,7 @@ _Outcome = TypeVar("_Outcome", bound=msgspec.Struct)
 Access = Literal["read", "write", "read and write"]
 
 
-class CheckedUrl(View, frozen=True):
+class CheckedUrl(Value, frozen=True):
     """A URL and the access that all workers have to it. `access` is null if a check failed or no worker responded.
 
     A nonexistent URL is checked as an output and gets the access "write". `files` is the number of files compared.
@@ -62,7 +63,7 @@ class CheckedUrl(View, frozen=True):
     files: int
 
 
-class DoctorReport(View, frozen=True):
+class DoctorReport(Value, frozen=True):
     """The result of `jobrunner doctor`. `masters` and `workers` count the nodes that responded."""
 
     ok: bool

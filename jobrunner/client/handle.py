@@ -20,15 +20,13 @@ from jobrunner.protocol.client import (
     GetAttempts,
     GetHistory,
     GetJob,
-    JobHistory,
     JobState,
-    JobStatus,
     KillJob,
     PrioritizeJob,
     WaitJob,
-    limit_note_of,
 )
 from jobrunner.protocol.secret_masking import HIDDEN
+from jobrunner.protocol.status import JobHistory, JobStatus, limit_note_of
 from jobrunner.protocol.values import parse_priority
 from jobrunner.spec.params import unread_warnings
 from jobrunner.storage.filesystem import open_input
@@ -240,10 +238,10 @@ class JobHandle:
         """
         page = self._connection.call(GetHistory(self.id, task), JobHistory)
         events = [*page.events]
-        while page.more:
-            page = self._connection.call(GetHistory(self.id, task, events[-1].number), JobHistory)
+        while page.next is not None:
+            page = self._connection.call(GetHistory(self.id, task, page.next), JobHistory)
             events += page.events
-        return JobHistory(events, page.dropped, page.now)
+        return JobHistory(of=page.of, now=page.now, events=events, dropped=page.dropped)
 
 
 def result_of(status: JobStatus) -> JobResult:

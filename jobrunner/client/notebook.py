@@ -6,7 +6,7 @@ from html import escape
 
 from jobrunner.commit.reader import open_output
 from jobrunner.errors import JobrunnerError
-from jobrunner.protocol.client import JobStatus
+from jobrunner.protocol.status import JobStatus
 
 _ROWS = 20
 _CHARS_MAX = 200  # Longer values are truncated.

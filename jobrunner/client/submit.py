@@ -15,9 +15,10 @@ from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unk
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import Hash, JobId
 from jobrunner.planner.request import JobRequest
-from jobrunner.protocol.client import BlobsHeld, GetJob, HaveBlobs, JobStatus, PutBlob, Submitted, SubmitWithBlobs
+from jobrunner.protocol.client import BlobsHeld, GetJob, HaveBlobs, PutBlob, Submitted, SubmitWithBlobs
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.status import JobStatus
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.blobs import open_blob
 from jobrunner.storage.urls import shown_url

@@ -28,8 +28,9 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
-from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.rpc.client import MasterClient
 from jobrunner.shipping.loading.importing import refuse_during_import
 from jobrunner.spec.settings import Settings

@@ -28,8 +28,9 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.local import masters_of, start_daemons, start_error, stop_daemons
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.rpc.client import MasterClient
 
 Log = Callable[[str], None]

@@ -30,7 +30,8 @@ from jobrunner.launch.isolation import Isolation
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
 from jobrunner.planner.request import JobRequest
-from jobrunner.protocol.client import JobError, JobState, JobStatus, OutputTotals, StageStatus
+from jobrunner.protocol.client import JobError, JobState, OutputTotals
+from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
 from jobrunner.runtime.inputs import FILES, TaskStorage
@@ -45,6 +46,7 @@ from jobrunner.spec.settings import Settings
 from jobrunner.submission.exclusive import exclusive
 from jobrunner.submission.leftovers import clean_up_leftovers
 from jobrunner.submission.prepare import prepare
+from jobrunner.system.clock import rfc3339
 
 logger = logging.getLogger(__name__)
 
@@ -223,47 +225,17 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobE
 
 def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStatus:
     submit = built.submit
-    labels = built.submit.labels
-    stages = [
-        StageStatus(
-            name=one.name,
-            kind=one.kind,
-            tasks=one.tasks,
-            done=local.done[one.name],
-            running=0,
-            attempts={},
-            edges=one.edges,
-            label=labels.get(one.name, ""),
-            rows=local.tally.of_stage(one.name).rows,
-            bytes=local.tally.of_stage(one.name).bytes,
-            input_rows=local.tally.of_stage(one.name).input_rows,
-            input_bytes=local.tally.of_stage(one.name).input_bytes,
-        )
-        for one in submit.stages
-    ]
+    stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in submit.stages]
     if error:
+        state = JobState.FAILED
         files = []
     else:
+        state = JobState.COMMITTED
         files = [file for done in local.sealed.values() for file in done.files]
-    return JobStatus(
-        id=submit.job,
-        name=submit.name,
-        state=JobState.FAILED if error else JobState.COMMITTED,
-        waiting_for=None,
-        output=submit.output,
-        submitted_ms=submit.submitted_ms,
-        finished_ms=time.time_ns() // 1_000_000,
-        stages=stages,
-        counters=local.tally.sorted_counters(),
-        phases=local.tally.phases({one.name: one.kind for one in submit.stages}),
-        notes=local.tally.sorted_notes(),
+    return msgspec.structs.replace(
+        base_job_status(submit, local.tally, state, stages),
+        finished_at=rfc3339(time.time_ns() // 1_000_000),
         error=error,
         cleaned_up=True,
-        version=0,
-        not_promised=submit.not_promised,
-        user=submit.user,
-        params=submit.params,
-        command=submit.command,
-        sources=submit.sources,
         written=OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files)),
     )

@@ -20,8 +20,9 @@ from jobrunner.client.submit import send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.launch.progress import OnStatus, Outcome, wait_for_end
 from jobrunner.planner.request import JobRequest
-from jobrunner.protocol.client import JobState, JobStatus, Keeping
+from jobrunner.protocol.client import JobState, Keeping
 from jobrunner.protocol.run_options import LaunchOptions
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.spec.settings import ClusterSection, Settings
 from jobrunner.submission.leftovers import clean_up_leftovers
@@ -233,8 +234,6 @@ def _wait_for_release(handle: JobHandle) -> None:
     started = time.monotonic()
     while (lock := handle.status().lock) is not None:
         if time.monotonic() - started > _CLEAN_UP_S:
-            logger.warning(
-                "job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.lock_service
-            )
+            logger.warning("job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.service)
             return
         time.sleep(_POLL_S)

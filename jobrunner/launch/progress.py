@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.formats.outputs import OutputFormat
     from jobrunner.planner.request import JobRequest
-    from jobrunner.protocol.client import JobStatus
+    from jobrunner.protocol.status import JobStatus
 
 
 class Started(msgspec.Struct, frozen=True):

@@ -103,7 +103,7 @@ def follow_on_cluster(
     handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
 ) -> Outcome:
     """Wait for a job on a running cluster. After Ctrl-C, or Unavailable for a timeout, the job goes on."""
-    from jobrunner.protocol.client import limit_note_of
+    from jobrunner.protocol.status import limit_note_of
 
     job = f"{handle.id} {cluster_options}".strip()
     try:

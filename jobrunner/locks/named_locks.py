@@ -21,6 +21,7 @@ from jobrunner.errors import Refused
 from jobrunner.ids import ClientId, JobId, Token
 from jobrunner.locks.limits import LockLimits
 from jobrunner.protocol.locks import Acquire, AnyOutcome, Busy, Forced, Granted, LockInfo, LockOwner, Queued
+from jobrunner.system.clock import rfc3339
 
 FORCED_KEPT_MAX = 100
 WAITERS_SHOWN_MAX = 100
@@ -187,7 +188,7 @@ class NamedLocks:
         ticket = (request.client, request.ticket)
         del lock.holders[ticket]
         self._forget_request(ticket)
-        forced = Forced(name=name, owner=request.owner, token=token, reason=reason, at_ms=at_ms)
+        forced = Forced(name=name, owner=request.owner, token=token, reason=reason, at=rfc3339(at_ms))
         self.forced = [*self.forced, forced][-FORCED_KEPT_MAX:]
         self._delay(name, lock, request, at_ms)
         self._grant_waiters(name, lock, at_ms)
@@ -211,17 +212,18 @@ class NamedLocks:
 
     # --- display ------------------------------------------------------------------------------------------------------
 
-    def infos(self, prefix: str, after: str) -> Iterator[LockInfo]:
+    def infos(self, prefix: str, after: str, now_ms: int) -> Iterator[LockInfo]:
         """Yield the locks whose names start with `prefix` and sort after `after`, in order."""
         for name in sorted(name for name in self.locks if name.startswith(prefix) and name > after):
             lock = self.locks[name]
             yield LockInfo(
                 name=name,
-                holders=_owners(lock.holders, OWNERS_SHOWN_MAX),
-                waiters=_owners(lock.waiters, WAITERS_SHOWN_MAX),
+                holders=_owners(lock.holders, OWNERS_SHOWN_MAX, now_ms),
+                waiters=_owners(lock.waiters, WAITERS_SHOWN_MAX, now_ms),
                 waiting=len(lock.waiters),
-                delays=_owners(lock.delays, OWNERS_SHOWN_MAX),
-                job=lock.job or "",
+                delayed_by=_owners(lock.delays, OWNERS_SHOWN_MAX, now_ms),
+                job=lock.job,
+                mode=_mode(lock),
             )
 
     # --- internals ---------------------------------------------------------------------------------------------------
@@ -257,14 +259,24 @@ class NamedLocks:
             self.of_client.pop(client, None)
 
 
-def _owners(requests: dict[Ticket, LockRequest] | dict[Token, LockRequest], limit: int) -> list[LockOwner]:
+def _mode(lock: NamedLock) -> str:
+    if lock.job:
+        return "exclusive"
+    if lock.holders:
+        first = next(iter(lock.holders.values()))
+        return "shared" if first.shared else "exclusive"
+    return "closed" if lock.delays else "free"
+
+
+def _owners(requests: dict[Ticket, LockRequest] | dict[Token, LockRequest], limit: int, now_ms: int) -> list[LockOwner]:
     return [
         LockOwner(
             owner=request.owner,
             client=request.client,
-            token=request.token,
+            token=request.token or None,
             shared=request.shared,
-            since_ms=request.since_ms,
+            since=rfc3339(request.since_ms),
+            age_s=max(0, now_ms - request.since_ms) / 1000,  # The clocks of masters differ.
         )
         for request in islice(requests.values(), limit)
     ]

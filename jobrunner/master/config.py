@@ -12,7 +12,7 @@ from jobrunner.ids import MemberId
 from jobrunner.spec.settings import ClusterSection, Settings
 
 if TYPE_CHECKING:
-    from jobrunner.protocol.client import ConsensusInfo
+    from jobrunner.protocol.status import ConsensusInfo
 
 _SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_chunk_bytes")
 _OF_CLUSTER = ("commit_quorum", "preferred_leaders")  # The other consensus settings are in [raft].
@@ -52,10 +52,16 @@ def consensus_settings(settings: Settings) -> ConsensusSettings:
 
 def consensus_info(section: ClusterSection, voters: int) -> "ConsensusInfo":
     """Return the protocol and the quorums of a group with this many voters."""
-    from jobrunner.protocol.client import ConsensusInfo  # Lazy: workers and launchers import this module.
+    from jobrunner.protocol.status import ConsensusInfo  # Lazy: workers and launchers import this module.
 
     quorums = quorums_of(voters, section.commit_quorum)
-    return ConsensusInfo(section.consensus, voters, quorums.commit, quorums.election, list(preferred_leaders(section)))
+    return ConsensusInfo.of(
+        section.consensus,
+        voters=voters,
+        commit=quorums.commit,
+        election=quorums.election,
+        preferred_leaders=preferred_leaders(section),
+    )
 
 
 def preferred_leaders(section: ClusterSection) -> tuple[int, ...]:

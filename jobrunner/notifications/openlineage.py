@@ -10,7 +10,7 @@ import msgspec
 import jobrunner
 from jobrunner.ids import job_number
 from jobrunner.notifications.outbox import Notification
-from jobrunner.protocol.client import JobStatus
+from jobrunner.protocol.status import JobStatus
 from jobrunner.storage.urls import is_local
 from jobrunner.system.clock import rfc3339
 

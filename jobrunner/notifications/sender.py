@@ -24,16 +24,8 @@ from jobrunner.ids import JobId
 from jobrunner.notifications import openlineage, webhook
 from jobrunner.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
 from jobrunner.notifications.traces import TraceBuilder
-from jobrunner.protocol.client import (
-    COLUMN_ROWS_MAX,
-    AttemptInfo,
-    AttemptList,
-    GetAttempts,
-    GetColumns,
-    GetJob,
-    JobStatus,
-    TaskColumns,
-)
+from jobrunner.protocol.client import COLUMN_ROWS_MAX, AttemptInfo, AttemptList, GetAttempts, GetColumns, GetJob
+from jobrunner.protocol.status import JobStatus, TaskColumns
 from jobrunner.spec.settings import SinkSection
 
 logger = logging.getLogger(__name__)

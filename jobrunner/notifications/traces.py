@@ -16,7 +16,9 @@ import msgspec
 
 import jobrunner
 from jobrunner.ids import AttemptId, StageName, job_number, stage_span
-from jobrunner.protocol.client import AttemptInfo, JobStatus, TaskColumns
+from jobrunner.protocol.client import AttemptInfo
+from jobrunner.protocol.status import JobStatus, TaskColumns
+from jobrunner.system.clock import parse_rfc3339
 
 SLOWEST = 100  # Successful attempts per trace.
 _TEXT_MAX = 1_000
@@ -65,11 +67,12 @@ class TraceBuilder:
         self._times: dict[StageName, tuple[int, int]] = {}  # First start and last end in each stage.
         self._submitted_ms = 0
 
-    def add(self, columns: TaskColumns) -> None:
+    def add(self, page: TaskColumns) -> None:
+        columns = page.columns
         state = columns.state
         if _DONE not in state:
             return
-        self._submitted_ms = columns.submitted_ms
+        self._submitted_ms = parse_rfc3339(page.began_at)
         began = _numbers(columns.began_ms, "I")
         ran = _numbers(columns.ran_ms, "I")
         if state.count(_DONE) == len(state):
@@ -77,8 +80,8 @@ class TraceBuilder:
         else:
             first = min(compress(began, map(_DONE.__eq__, state)))
         last = max(map(int.__add__, began, ran))
-        known_first, known_last = self._times.get(columns.stage, (first, last))
-        self._times[columns.stage] = min(first, known_first), max(last, known_last)
+        known_first, known_last = self._times.get(page.stage, (first, last))
+        self._times[page.stage] = min(first, known_first), max(last, known_last)
         slower_than = -1
         if len(self._slowest) == SLOWEST:
             slower_than = self._slowest[-1].ran_ms
@@ -89,8 +92,8 @@ class TraceBuilder:
                 _Run(
                     ran_ms=ran[row],
                     began_ms=began[row],
-                    partition=columns.offset + row,
-                    stage=columns.stage,
+                    partition=page.offset + row,
+                    stage=page.stage,
                     worker=worker[row],
                 )
                 for row in nlargest(SLOWEST, slow, key=ran.__getitem__)
@@ -100,7 +103,7 @@ class TraceBuilder:
     def trace(self, status: JobStatus, ended_ms: int, failed: list[AttemptInfo]) -> bytes:
         """Return the body of a request to /v1/traces. `failed` has the attempts that ended without a result."""
         trace = f"{job_number(status.id):032x}"
-        begun_ms = self._submitted_ms or status.submitted_ms
+        begun_ms = self._submitted_ms or parse_rfc3339(status.submitted_at)
         error = status.error
         about: dict[str, object] = {
             "job.id": status.id,

@@ -9,9 +9,10 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.notifications.outbox import Notification
-from jobrunner.protocol.client import JobError, JobNotes, JobStatus
-from jobrunner.protocol.views import JobView, job_view
-from jobrunner.system.clock import rfc3339
+from jobrunner.protocol.client import JobError
+from jobrunner.protocol.status import JobStatus, public_fields
+from jobrunner.protocol.tally import JobNotes
+from jobrunner.system.clock import parse_rfc3339, rfc3339
 
 BYTES_MAX = 20_000  # The payload limit that the standard recommends.
 _PREFIX = "whsec_"
@@ -26,7 +27,7 @@ class Webhook(msgspec.Struct, frozen=True):
     timestamp: str
     text: str
     url: str | None
-    data: JobView
+    data: dict[str, object]  # A JobStatus.
 
 
 def webhook_id(notification: Notification) -> str:
@@ -39,21 +40,21 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
     url = None
     if ui_url:
         url = f"{ui_url.rstrip('/')}/?job={notification.job}"
-    view = msgspec.structs.replace(
-        job_view(status), counters={}, phases={}, notes=JobNotes(), skew=None, error=_short(status.error)
+    brief = msgspec.structs.replace(
+        status, counters={}, phases={}, notes=JobNotes(), skew=None, error=_short(status.error)
     )
     webhook = Webhook(
         type=f"job.{notification.event}",
         timestamp=rfc3339(notification.at_ms),
         text=summary_line(notification, status),
         url=url,
-        data=view,
+        data=public_fields(brief),
     )
     body = msgspec.json.encode(webhook)
     if len(body) <= BYTES_MAX:
         return body
-    view = msgspec.structs.replace(view, params={}, command=view.command[:_TEXT_MAX], stages=view.stages[:10])
-    return msgspec.json.encode(msgspec.structs.replace(webhook, data=view))
+    brief = msgspec.structs.replace(brief, params={}, command=brief.command[:_TEXT_MAX], stages=brief.stages[:10])
+    return msgspec.json.encode(msgspec.structs.replace(webhook, data=public_fields(brief)))
 
 
 def _short(error: JobError | None) -> JobError | None:
@@ -67,7 +68,7 @@ def _short(error: JobError | None) -> JobError | None:
 
 def summary_line(notification: Notification, status: JobStatus) -> str:
     """Summarize the event in one sentence."""
-    seconds = max(0, notification.at_ms - status.submitted_ms) / 1000
+    seconds = max(0, notification.at_ms - parse_rfc3339(status.submitted_at)) / 1000
     verb = "runs" if notification.event == "running" else notification.event
     text = f"{status.name} {verb} after {seconds:.1f} s"
     if status.error is not None:

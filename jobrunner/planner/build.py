@@ -21,19 +21,10 @@ from jobrunner.ids import Hash, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division, Split
-from jobrunner.protocol.client import (
-    Edge,
-    EdgeKind,
-    HostRules,
-    Keeping,
-    LargeBlob,
-    StageSpec,
-    SubmitJob,
-    check_graph,
-    limit_note,
-)
+from jobrunner.protocol.client import Edge, EdgeKind, HostRules, Keeping, LargeBlob, StageSpec, SubmitJob, check_graph
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.secret_masking import mask_params
+from jobrunner.protocol.status import limit_note
 from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, SplitRule, TaskKind
 from jobrunner.spec.plan_values import (
     DataHost,

@@ -1,9 +1,9 @@
-"""Messages between clients and masters: job submission, status and history, and cluster status."""
+"""Messages between clients and masters, and the records that the masters keep. status.py has most responses."""
 
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from itertools import pairwise
-from typing import Annotated
+from typing import Annotated, Protocol
 
 import msgspec
 
@@ -16,7 +16,6 @@ from jobrunner.protocol.values import (
     OUTPUT_NAME,
     OUTPUT_NAMES,
     InputPath,
-    JobSkew,
     Message,
     Positive,
     Priority,
@@ -24,7 +23,6 @@ from jobrunner.protocol.values import (
     SplitRule,
     TaskKind,
     Value,
-    WorkerLoad,
 )
 
 
@@ -93,7 +91,18 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
         return all(edge.kind == EdgeKind.BROADCAST for edge in self.edges)
 
 
-def is_chain(stages: "Sequence[StageSpec] | Sequence[StageStatus]") -> bool:
+class _Linked(Protocol):
+    """A StageSpec, or the status of a stage."""
+
+    @property
+    def name(self) -> StageName: ...
+    @property
+    def kind(self) -> TaskKind: ...
+    @property
+    def edges(self) -> tuple[Edge, ...]: ...
+
+
+def is_chain(stages: Sequence[_Linked]) -> bool:
     """Return whether each stage after the first reads only the one before it, and not by a broadcast."""
     declared = [stage for stage in stages if stage.kind is not TaskKind.MERGE]
     for before, stage in pairwise(declared):
@@ -256,61 +265,6 @@ class JobState(StrEnum):
     KILLED = "killed"
 
 
-class StageStatus(Value, frozen=True, omit_defaults=True):
-    name: StageName
-    kind: TaskKind
-    tasks: int
-    done: int
-    running: int
-    attempts: dict[str, int]  # Counts of "started", "failed", "lost", "superseded", and of each EndCause.
-    # Histogram of finished attempts' durations: bucket N covers [2^(N-1), 2^N) ms.
-    run_times: tuple[int, ...] = ()
-    edges: tuple[Edge, ...] = ()
-    output: str = ""  # The output that a final stage writes.
-    label: str = ""  # As in SubmitJob. Empty in job lists.
-    reused: int = 0
-    reruns: dict[str, int] = msgspec.field(default_factory=dict)
-    rows: int | None = None
-    bytes: int | None = None
-    input_rows: int | None = None
-    input_bytes: int | None = None
-
-    def describe_totals(self) -> str:
-        """Describe what the finished tasks have read of the job's input, and what they have written."""
-        written = f"wrote {_describe_size(self.rows, self.bytes)}"
-        if self.input_rows:
-            return f"read {_describe_size(self.input_rows, self.input_bytes)}; {written}"
-        return written
-
-
-def _describe_size(rows: int | None, size: int | None) -> str:
-    if rows == 1:
-        return f"1 row, {size} bytes"
-    return f"{rows} rows, {size} bytes"
-
-
-class PhaseTotals(Value, frozen=True):
-    """Totals for one phase over all winning attempts. `bytes` is null if the phase does no I/O."""
-
-    seconds: float
-    bytes: int | None
-
-
-class JobNotes(Value, frozen=True):
-    """What the finished tasks of a job have reported besides their counters.
-
-    `warnings` counts the tasks that gave each warning. `params_read` tells whether any task has read each parameter,
-    and `params_unset` counts the tasks that asked for a parameter that is not set. `bad_records` and
-    `undecodable_lines` have the counts of the first few files; their totals are counters.
-    """
-
-    warnings: dict[str, int] = msgspec.field(default_factory=dict)
-    params_read: dict[str, bool] = msgspec.field(default_factory=dict)
-    params_unset: dict[str, int] = msgspec.field(default_factory=dict)
-    bad_records: dict[str, int] = msgspec.field(default_factory=dict)
-    undecodable_lines: dict[str, int] = msgspec.field(default_factory=dict)
-
-
 NO_ACCESS_ERROR = "no_access"  # JobError kind: no worker can access a path or fetch map output.
 UNKNOWN_OUTCOME_ERROR = "outcome_unknown"  # JobError kind: no worker could determine if the output was published.
 
@@ -331,98 +285,6 @@ class OutputTotals(Value, frozen=True):
     files: int = 0
     records: int = 0
     bytes: int = 0
-
-
-class JobAhead(Value, frozen=True):
-    """A job that occupies slots another job is waiting for."""
-
-    id: JobId
-    name: str
-    slots: int
-
-
-class ExternalLockStatus(Value, frozen=True):
-    """Status of the external lock that excludes other tools from a job's output."""
-
-    name: str  # In the form that the lock service's own tools accept.
-    lock_service: str  # "etcd://host:2379"
-    state: str  # waiting, held, or in doubt.
-    since_ms: int  # When the job entered the locked or unlocked state.
-
-
-class ExcludedWorker(Value, frozen=True):
-    """A worker that is excluded from some of a job's tasks because it cannot access `path`.
-
-    `path` is null if the cause is a network failure between workers.
-    """
-
-    worker: int
-    host: str
-    address: str
-    path: str | None
-    reason: str
-
-    def __str__(self) -> str:
-        if self.path is None:
-            problem = self.reason
-        else:
-            problem = f"cannot access {self.path}: {self.reason}"
-        return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
-
-
-class JobStatus(Message, frozen=True, omit_defaults=True):
-    """The status of a job. `cleaned_up` is true once all its temporary files are deleted."""
-
-    id: JobId
-    name: str
-    state: JobState
-    waiting_for: str | None
-    output: str
-    submitted_ms: int
-    finished_ms: int | None
-    stages: list[StageStatus]
-    counters: dict[str, int]
-    error: JobError | None
-    cleaned_up: bool
-    version: int  # Changes whenever a field above does.
-    not_promised: tuple[str, ...] = ()
-    skew: JobSkew | None = None  # None in job listings and for jobs without a shuffle.
-    user: str = ""
-    params: dict[str, str] = msgspec.field(default_factory=dict)  # As in SubmitJob.
-    command: str = ""
-    queue: str = DEFAULT_QUEUE
-    priority: Priority = Priority.NORMAL
-    slots_max: int = 0
-    waiting_since_ms: int | None = None  # None while the job makes progress.
-    waiting_behind: str = ""  # The holder of the resource that the job is waiting for.
-    resources: ResourceRequest = ResourceRequest()
-    sources: tuple[str, ...] = ()  # As in SubmitJob.
-    written: OutputTotals = OutputTotals()
-    ahead: tuple[JobAhead, ...] = ()  # Up to 3 jobs, by descending slot count. Empty once this job has a slot.
-    undelivered: tuple[str, ...] = ()  # Sinks with undelivered notifications for this job.
-    left_ms: tuple[int, int] | None = None  # Estimated range of the remaining time. None: unknown.
-    lock: ExternalLockStatus | None = None  # None: no external lock is configured, or it was released.
-    excluded: tuple[ExcludedWorker, ...] = ()
-    phases: dict[str, dict[str, PhaseTotals]] = msgspec.field(default_factory=dict)
-    notes: JobNotes = msgspec.field(default_factory=JobNotes)
-
-    @property
-    def commit_lacks_lock(self) -> bool:
-        """Return whether the job is committing without holding its lock. Such a job can still be killed."""
-        return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
-
-
-_LIMIT_NOTE = "limited to the first "
-
-
-def limit_note(limit: int) -> str:
-    """Return the warning in the status of a trial, which has the option `limit`."""
-    return f"{_LIMIT_NOTE}{limit} record{'s' * (limit != 1)} of each source"
-
-
-def limit_note_of(status: JobStatus) -> str:
-    """Return the warning of a trial, or "" for a full run."""
-    return next((note for note in status.not_promised if note.startswith(_LIMIT_NOTE)), "")
 
 
 class GetJob(Message, frozen=True):
@@ -455,12 +317,6 @@ class ListJobs(Message, frozen=True):
     since_ms: int = 0  # Submitted at this time or later.
     until_ms: int | None = None  # Submitted before this time.
     limit: Natural = 0
-
-
-class JobList(Message, frozen=True):
-    jobs: list[JobStatus]  # Newest first. May be empty even if `more` is set.
-    more: bool = False
-    last: JobId | None = None  # Pass as `after` to get the next page.
 
 
 class FindJobs(Message, frozen=True):
@@ -522,81 +378,12 @@ class GetColumns(Message, frozen=True):
     stale: bool = False
 
 
-class TaskColumns(Message, frozen=True):
-    """Up to COLUMN_ROWS_MAX tasks of a stage by partition, as little-endian columns of equal length.
-
-    Tasks without a row have not started. Times and sizes saturate on overflow. They are 0 until the task is done,
-    except that a running task has `began_ms` and `worker`.
-    """
-
-    stage: StageName
-    offset: int
-    tasks: int  # Total number of tasks in the stage.
-    submitted_ms: int  # Unix time on the masters' clock. `began_ms` is relative to it.
-    state: bytes = b""  # u8: 0 open, 1 running, 2 done.
-    began_ms: bytes = b""  # u32
-    ran_ms: bytes = b""  # u32
-    worker: bytes = b""  # u16, the N of worker-N
-    read_kib: bytes = b""  # u32, rounded up
-    written_kib: bytes = b""  # u32, rounded up
-
-
-class MasterInfo(Value, frozen=True, omit_defaults=True):
-    id: int
-    member: str
-    address: str
-    pid: int | None
-    role: str  # leader, follower, candidate, learner or down
-    epoch: int
-    commit_index: int
-    applied_index: int
-    level: int = 1  # The highest log level that it supports.
-    sync_ms: float | None = None  # 99th percentile of disk sync latency since startup. None: unknown.
-    missing_blobs: int = 0  # Large blobs of active jobs that it has yet to copy.
-    has_backlog: bool = False  # It has not caught up since it started (see master/service/large_blobs.py).
-
-
-class WorkerInfo(Value, frozen=True):
-    id: int
-    address: str
-    pid: int
-    host: str
-    slots: int
-    state: str  # live, suspect, lost, draining or avoided
-    running: list[str]
-    needed: int = 0  # Map outputs on a draining worker that are still needed.
-    reason: str = ""  # The reason why it is draining, avoided or lost.
-    load: WorkerLoad | None = None  # Known only to the leader, and only after a few heartbeats.
-
-
 class GetCluster(Message, frozen=True):
     stale: bool = False
 
 
-class ConsensusInfo(Value, frozen=True):
-    protocol: str
-    voters: int
-    commit_quorum: int
-    election_quorum: int
-    preferred_leaders: list[int]
-
-
-class ClusterInfo(Message, frozen=True, omit_defaults=True):
-    cluster_id: str
-    leader: int | None
-    epoch: int
-    masters: list[MasterInfo]
-    workers: list[WorkerInfo]
-    jobs: dict[str, int]
-    consensus: ConsensusInfo
-
-
 class GetMember(Message, frozen=True):
     """Request the receiving master's own status."""
-
-
-class MemberInfo(Message, frozen=True):
-    info: MasterInfo
 
 
 class TransferLeadership(Message, frozen=True):
@@ -606,7 +393,9 @@ class TransferLeadership(Message, frozen=True):
 
 
 class Transferred(Message, frozen=True):
-    leader: int  # Master id of the new leader.
+    """The master id of the current leader."""
+
+    leader: int
 
 
 # --- event history ---------------------------------------------------------------------------------------------------
@@ -615,7 +404,7 @@ NO_TASK = -1
 
 
 class HistoryEvent(Value, frozen=True, array_like=True):
-    """An event in a job's history. Job-level events have no stage."""
+    """The stored form of an event in a job's history. Job-level events have no stage."""
 
     number: int  # Increases monotonically within the job.
     at_ms: int
@@ -639,15 +428,8 @@ class GetHistory(Message, frozen=True):
     limit: Natural = 0
 
 
-class JobHistory(Message, frozen=True):
-    events: list[HistoryEvent]  # In order.
-    dropped: int  # Number of evicted events.
-    now: str  # The current activity or wait reason of the job or task.
-    more: bool = False
-
-
 class ClusterEvent(Value, frozen=True, array_like=True):
-    """An event of a worker or a master."""
+    """The stored form of an event of a worker or a master."""
 
     number: int  # Increases monotonically within the cluster.
     at_ms: int
@@ -663,17 +445,8 @@ class GetClusterEvents(Message, frozen=True):
     stale: bool = False
 
 
-class ClusterEventLog(Message, frozen=True):
-    events: list[ClusterEvent]  # In order.
-    dropped: int = 0  # Number of evicted events.
-    more: bool = False
-
-
 ClientMessage = (
-    HaveBlobs | BlobsHeld | PutBlob | SubmitJob | Submitted | KillJob | PrioritizeJob | JobStatus | GetJob | WaitJob
-    | SubmitWithBlobs
-    | ListJobs | JobList | FindJobs | JobsFound | GetAttempts | AttemptList | GetCluster | ClusterInfo | GetMember
-    | MemberInfo | TransferLeadership | Transferred | GetHistory | JobHistory | GetColumns | TaskColumns
-    | GetClusterEvents
-    | ClusterEventLog
+    HaveBlobs | BlobsHeld | PutBlob | SubmitJob | SubmitWithBlobs | Submitted | KillJob | PrioritizeJob | GetJob
+    | WaitJob | ListJobs | FindJobs | JobsFound | GetAttempts | AttemptList | GetColumns | GetCluster | GetMember
+    | TransferLeadership | Transferred | GetHistory | GetClusterEvents
 )  # fmt: skip

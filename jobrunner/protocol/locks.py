@@ -5,7 +5,7 @@ operation is applied only once and gets the same response.
 """
 
 from jobrunner.ids import ClientId, Token
-from jobrunner.protocol.values import Message, Value
+from jobrunner.protocol.values import Message, Time, Value
 
 OUTPUT_PREFIX = "output:"  # "output:URL" is the lock on a job's output. Clients can acquire it too.
 
@@ -191,28 +191,30 @@ class AwaitGrant(Message, frozen=True):
 
 
 class LockOwner(Value, frozen=True):
-    """A lock holder, or a waiter if `token` is 0. `since_ms` is Unix time on a master's clock."""
+    """A current, waiting or former lock holder. `token` is the fencing token, or null for a waiter."""
 
     owner: str
     client: ClientId
-    token: Token
+    token: Token | None
     shared: bool
-    since_ms: int
+    since: Time
+    age_s: float
 
 
 class LockInfo(Value, frozen=True):
-    """A lock. `job` is the job that holds it, or "".
+    """A lock. `mode` is exclusive, shared, closed (in its lock delay) or free (about to be granted).
 
-    `delays` lists failed holders whose lock delay is still running. `waiting` is the length of the wait queue.
-    `holders`, `waiters` and `delays` may be truncated.
+    `job` is the id of the job that holds the lock. `waiting` is the length of the wait queue. While the lock is closed,
+    `delayed_by` lists the failed holders. Each list may have only its first entries.
     """
 
     name: str
+    mode: str
+    job: str | None
     holders: list[LockOwner]
-    waiters: list[LockOwner]
     waiting: int
-    delays: list[LockOwner]
-    job: str = ""
+    waiters: list[LockOwner]
+    delayed_by: list[LockOwner]
 
 
 class Forced(Value, frozen=True):
@@ -222,7 +224,7 @@ class Forced(Value, frozen=True):
     owner: str
     token: Token
     reason: str
-    at_ms: int
+    at: Time
 
 
 class ListLocks(Message, frozen=True):
@@ -233,15 +235,14 @@ class ListLocks(Message, frozen=True):
 
 
 class LockList(Message, frozen=True):
-    """A page of locks, sorted by name. If `more` is set, continue after the last one.
+    """Locks by name, and forced releases, oldest first.
 
-    `forced` is ordered oldest first. `now_ms` is the master's clock.
+    `next` is the value of `after` for the next page, or null at the end.
     """
 
     locks: list[LockInfo]
-    more: bool
     forced: list[Forced]
-    now_ms: int
+    next: str | None = None
 
 
 class ForceRelease(Message, frozen=True):

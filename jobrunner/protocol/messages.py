@@ -13,8 +13,8 @@ from jobrunner.protocol.client import ClientMessage
 from jobrunner.protocol.cluster import MasterMessage, WorkerMessage
 from jobrunner.protocol.doctor import DoctorMessage
 from jobrunner.protocol.locks import LockMessage
+from jobrunner.protocol.status import StatusMessage
 from jobrunner.protocol.values import Message
-from jobrunner.protocol.views import ChangeMessage
 from jobrunner.protocol.worker import AgentMessage
 
 
@@ -30,7 +30,7 @@ class LeaderChanged(Message, frozen=True):
 
 
 AnyMessage = (
-    Ack | AgentMessage | ChangeMessage | ClientMessage | DoctorMessage | LeaderChanged | LockMessage | MasterMessage
+    Ack | AgentMessage | ClientMessage | DoctorMessage | LeaderChanged | LockMessage | MasterMessage | StatusMessage
     | WorkerMessage
 )  # fmt: skip
 MessageDecoder = msgspec.msgpack.Decoder[AnyMessage]

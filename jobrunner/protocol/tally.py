@@ -11,11 +11,32 @@ from collections.abc import Container, Iterable, Mapping
 
 import msgspec
 
-from jobrunner.protocol.client import JobNotes, PhaseTotals
-from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapDone, OutputDone
 from jobrunner.spec.file_counts import JOB_FILES_MAX, count_file, too_many_bad_records
 from jobrunner.spec.notes import AttemptNotes, add_counts
+
+
+class PhaseTotals(Value, frozen=True):
+    """Totals for one phase over all winning attempts. `bytes` is null if the phase does no I/O."""
+
+    seconds: float
+    bytes: int | None
+
+
+class JobNotes(Value, frozen=True):
+    """What the finished tasks of a job have reported besides their counters.
+
+    `warnings` counts the tasks that gave each warning. `params_read` tells whether any task has read each parameter,
+    and `params_unset` counts the tasks that asked for a parameter that is not set. `bad_records` and
+    `undecodable_lines` have the counts of the first few files; their totals are counters.
+    """
+
+    warnings: dict[str, int] = msgspec.field(default_factory=dict)
+    params_read: dict[str, bool] = msgspec.field(default_factory=dict)
+    params_unset: dict[str, int] = msgspec.field(default_factory=dict)
+    bad_records: dict[str, int] = msgspec.field(default_factory=dict)
+    undecodable_lines: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class StageTally(msgspec.Struct, array_like=True):

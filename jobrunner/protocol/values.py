@@ -9,6 +9,7 @@ import msgspec
 from jobrunner.errors import SpecError
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
+Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # See system.clock.rfc3339.
 
 
 class Value(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -164,7 +165,7 @@ class HostInfo(Value, frozen=True):
     pid_namespace: str
 
 
-class WorkerLoad(Value, frozen=True, omit_defaults=True):
+class WorkerLoad(Value, frozen=True):
     """A worker's resource usage and its host's free resources. 0 means unknown."""
 
     memory_bytes: int = 0  # Used by the agent and all its child processes.
@@ -215,24 +216,6 @@ class Share(Value, frozen=True):
     reducer: int
     first: int
     last: int
-
-
-class ShownPartition(Value, frozen=True):
-    partition: int
-    bytes: int
-    rows: int
-    parts: int  # Number of merge tasks that it is split into, or 0.
-
-
-class JobSkew(Value, frozen=True):
-    """The largest partitions and keys of a job, in descending order.
-
-    Sizes are lower bounds, because attempts do not report their small partitions.
-    """
-
-    usual_bytes: int  # Size of the median partition.
-    partitions: list[ShownPartition]
-    keys: list[KeyWeight]
 
 
 def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionWeight, ...]:

@@ -65,6 +65,11 @@ def rfc3339(unix_ms: int) -> str:
     return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{unix_ms % 1000:03d}Z"
 
 
+def parse_rfc3339(time: str) -> int:
+    """Return the Unix milliseconds of a result of `rfc3339`."""
+    return round(datetime.fromisoformat(time).timestamp() * 1000)
+
+
 def update_median(usual: float, latest: float) -> float:
     """Update an approximate running median with one more duration.
 

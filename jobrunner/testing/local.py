@@ -14,7 +14,7 @@ from jobrunner.client.client import Client
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
 from jobrunner.errors import Unavailable
-from jobrunner.protocol.client import ClusterInfo
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.spec.load import load_settings_text, resolve_settings
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.settings_file import dump_toml

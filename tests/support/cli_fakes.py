@@ -19,8 +19,6 @@ from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
     BlobsHeld,
-    ClusterInfo,
-    ConsensusInfo,
     FindJobs,
     GetAttempts,
     GetCluster,
@@ -28,25 +26,29 @@ from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
     JobError,
-    JobHistory,
-    JobList,
     JobsFound,
     JobState,
-    JobStatus,
     KillJob,
     ListJobs,
-    MasterInfo,
     PrioritizeJob,
     PutBlob,
-    StageStatus,
     SubmitJob,
     Submitted,
     SubmitWithBlobs,
     WaitJob,
-    WorkerInfo,
 )
 from jobrunner.protocol.cluster import GetSlots, Slots
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.status import (
+    ClusterInfo,
+    ConsensusInfo,
+    JobHistory,
+    JobList,
+    JobStatus,
+    MasterInfo,
+    StageStatus,
+    WorkerInfo,
+)
 from jobrunner.protocol.values import EndCause, TaskKind
 
 JOB = job_id_from_number(77)
@@ -56,15 +58,16 @@ ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)
 def status_of(state: JobState, *, version: int = 1, output: str = "/data/out", job: JobId = JOB) -> JobStatus:
     """Return the status that the masters would report for a job in `state`."""
     ended = state in ENDED
+    attempts = {"started": 4, "failed": 1, "lost": 0, "superseded": 0, "exception": 1}
     return JobStatus(
         id=job,
         name="wordcount",
         state=state,
         waiting_for=None if ended else "a worker: none is live",
         output=output,
-        submitted_ms=1_700_000_000_000,
-        finished_ms=1_700_000_002_500 if ended else None,
-        stages=[StageStatus(StageName("map"), TaskKind.MAP, 3, 1, 2, {"started": 4, "failed": 1, "exception": 1})],
+        submitted_at="2023-11-14T22:13:20.000Z",
+        finished_at="2023-11-14T22:13:22.500Z" if ended else None,
+        stages=[StageStatus(StageName("map"), TaskKind.MAP, 3, 1, 2, attempts)],
         counters={"lines": 5},
         error=user_error() if state is JobState.FAILED else None,
         cleaned_up=ended,
@@ -141,8 +144,8 @@ class FakeMasters:
                 return self.jobs[job]
             case ListJobs():
                 return JobList(list(self.jobs.values()))
-            case GetHistory():
-                return JobHistory([], 0, "done")
+            case GetHistory(job=job, task=task):
+                return JobHistory(str(task or job), "done", [])
             case GetAttempts():
                 return AttemptList(self.attempts)
             case GetSlots():
@@ -179,7 +182,7 @@ def cluster_info(slots: int = 3) -> ClusterInfo:
         cluster_id="c" * 32,
         leader=1,
         epoch=4,
-        consensus=ConsensusInfo("raft", voters=3, commit_quorum=2, election_quorum=2, preferred_leaders=[]),
+        consensus=ConsensusInfo.of("raft", voters=3, commit=2, election=2),
         masters=[
             MasterInfo(0, "a" * 32, "127.0.0.1:1", 11, "follower", 4, 9, 9),
             MasterInfo(1, "b" * 32, "127.0.0.1:2", None, "down", 3, 0, 0),

@@ -19,7 +19,8 @@ from jobrunner.ids import JobId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.state.commands import decode_entry
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.client import JobState, JobStatus, StageStatus
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.testing.local import LocalCluster
 
 # Timeouts are short enough to wait out a lease, but long enough for a machine that is busy with other tests. Each file

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner.client.handle import JobHandle
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import JobStatus
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import LocalCluster
@@ -55,7 +56,7 @@ class Testbed:
     def check(self, status: JobStatus) -> None:
         """Assert that the output is correct and complete, with no leftovers in or next to it."""
         assert status.state == JobState.COMMITTED, status
-        assert status.not_promised
+        assert status.warnings
         path = status.output.partition("://")[2]
         assert counts_of(self.store, path, status.id) == self.text.counts
         listed = [f"{path}/{relative_path(part)}" for part in read_manifest(self.store, path)["parts"]]

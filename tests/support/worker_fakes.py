@@ -21,8 +21,9 @@ from jobrunner.formats.textual.text import Text
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
-from jobrunner.protocol.client import GetJob, JobState, JobStatus, StageSpec
+from jobrunner.protocol.client import GetJob, JobState, StageSpec
 from jobrunner.protocol.messages import Ack, message_decoder
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
@@ -274,7 +275,7 @@ class FakeMaster:
             return self._map_outputs(message)
         if isinstance(message, GetJob):
             self.asked_jobs.append(message.job)
-            return JobStatus(message.job, "", JobState.FAILED, None, "", 0, 0, [], {}, None, self.cleaned_up, 1)
+            return JobStatus(message.job, "", JobState.FAILED, None, "", "", "", [], {}, None, self.cleaned_up, 1)
         assert isinstance(message, GetWinners), message
         return self._winners(message)
 

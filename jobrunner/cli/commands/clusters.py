@@ -186,7 +186,6 @@ def init(
     from jobrunner.client.client import parse_addresses
     from jobrunner.cluster.directory import create_cluster_dir
     from jobrunner.master.config import consensus_info
-    from jobrunner.protocol.cluster import consensus_view
 
     parsed = parse_addresses(addresses)
     if len(set(parsed)) < len(parsed):
@@ -194,7 +193,7 @@ def init(
     settings = settings_of(ClusterOptions(), config=config, sets=[*(sets or ()), f"cluster.masters={len(parsed)}"])
     _check_slots(slots)
     made = create_cluster_dir(directory, settings, workers=0, slots=slots or 0, addresses=parsed)
-    print(consensus_text(consensus_view(consensus_info(settings.cluster, len(parsed)))), file=sys.stderr)
+    print(consensus_text(consensus_info(settings.cluster, len(parsed))), file=sys.stderr)
     print(f"cluster {made.cluster_id}: copy {directory} to its machines, and start its daemons there", file=sys.stderr)
 
 

@@ -51,7 +51,7 @@ def jobs(
       jobrunner jobs --state failed --since 12h --json | jq -r '.jobs[].id'
     """
     from jobrunner.cli.output.present import jobs_text, to_json
-    from jobrunner.protocol.views import JobsView, job_view
+    from jobrunner.protocol.status import JobList
 
     if since is not None and day is not None:
         raise SpecError("--since, --day: found both, allowed: one of them")
@@ -64,7 +64,7 @@ def jobs(
     with open_client(where) as client:
         listed = client.jobs(user=user, name=name, states=_states(states or []), since=begin, until=end, stale=stale)
     if as_json:
-        print(to_json(JobsView([job_view(job) for job in listed], None)))
+        print(to_json(JobList(listed)))
     else:
         print(jobs_text(listed, long=long, now_ms=time.time_ns() // 1_000_000))
 
@@ -123,11 +123,10 @@ def status(where: ClusterOptions, job: JobArg, stale: StaleOpt = False, as_json:
       jobrunner status j-06f0 --json | jq .state
     """
     from jobrunner.cli.output.present import status_text, to_json
-    from jobrunner.protocol.views import job_view
 
     with open_client(where) as client:
         current = client.job(client.find_job(job, stale=stale)).status(stale=stale)
-    print(to_json(job_view(current)) if as_json else status_text(current, time.time_ns() // 1_000_000))
+    print(to_json(current) if as_json else status_text(current, time.time_ns() // 1_000_000))
 
 
 @takes_cluster
@@ -218,10 +217,9 @@ def history(
 
 def _cluster_history(client: "Client") -> tuple[object, str]:
     from jobrunner.cli.output.present import cluster_history_text
-    from jobrunner.protocol.cluster import cluster_events_view
 
     found = client.cluster_history()
-    return cluster_events_view(found), cluster_history_text(found)
+    return found, cluster_history_text(found)
 
 
 def _lock_history(client: "Client", what: str) -> tuple[object, str]:
@@ -234,7 +232,6 @@ def _lock_history(client: "Client", what: str) -> tuple[object, str]:
 
 def _job_history(client: "Client", what: str) -> tuple[object, str]:
     from jobrunner.cli.output.present import history_text, of_attempt
-    from jobrunner.protocol.views import history_view
 
     wanted = find_path(client, what)
     if isinstance(wanted, AttemptId):
@@ -243,4 +240,4 @@ def _job_history(client: "Client", what: str) -> tuple[object, str]:
         events = client.job(wanted.job).history(wanted)
     else:
         events = client.job(wanted).history()
-    return history_view(str(wanted), events), history_text(str(wanted), events)
+    return events, history_text(events)

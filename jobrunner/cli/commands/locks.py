@@ -163,11 +163,10 @@ def show(
     if ctx.invoked_subcommand is not None:
         return
     from jobrunner.cli.output.present import locks_text, to_json
-    from jobrunner.protocol.cluster import locks_view
 
     with open_client(where) as client:
         listed = client.locks()
-    print(to_json(locks_view(listed)) if as_json else locks_text(listed))
+    print(to_json(listed) if as_json else locks_text(listed))
 
 
 @locks.command("release")

@@ -43,11 +43,10 @@ def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
       jobrunner masters list
     """
     from jobrunner.cli.output.present import masters_text, to_json
-    from jobrunner.protocol.cluster import cluster_view
 
     with open_client(where) as client:
         info = client.cluster(stale=stale)
-    print(to_json({"masters": cluster_view(info).masters}) if as_json else masters_text(info))
+    print(to_json({"masters": info.masters}) if as_json else masters_text(info))
 
 
 @masters.command("transfer")
@@ -435,11 +434,10 @@ def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
 
 def _show(directory: DirOpt, connect_timeout: ConnectTimeoutOpt, *, as_json: bool) -> None:
     from jobrunner.cli.output.present import masters_text, to_json
-    from jobrunner.protocol.cluster import cluster_view
 
     with open_client(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout)) as client:
         info = client.cluster()
-    print(to_json({"masters": cluster_view(info).masters}) if as_json else masters_text(info))
+    print(to_json({"masters": info.masters}) if as_json else masters_text(info))
 
 
 masters.command("add")(add)

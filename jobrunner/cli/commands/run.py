@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from jobrunner.api.job import Job
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.planner.request import JobRequest
-    from jobrunner.protocol.client import JobStatus
+    from jobrunner.protocol.status import JobStatus
 
 
 @takes_job(RunOptions, output="print the result")
@@ -278,15 +278,14 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
     from jobrunner.cli.output.stdio import print_outcome
     from jobrunner.client.handle import job_warnings, result_of, reuse_report
     from jobrunner.functions.context import is_built_in
-    from jobrunner.protocol.client import limit_note_of
-    from jobrunner.protocol.views import job_view
+    from jobrunner.protocol.status import limit_note_of
     from jobrunner.spec.file_counts import closing_lines
 
     status = outcome.status
     for line in reuse_report(status):
         print(f"resume: {line}", file=sys.stderr)
     if as_json:
-        print_outcome(to_json(job_view(status)))
+        print_outcome(to_json(status))
     try:
         result_of(status)
     except JobrunnerError as error:

@@ -24,7 +24,7 @@ from jobrunner.system.event_loop import new_event_loop
 from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole, check_user, generation_key
 
 if TYPE_CHECKING:
-    from jobrunner.protocol.client import ClusterInfo
+    from jobrunner.protocol.status import ClusterInfo
     from jobrunner.spec.settings import Settings
 
 token = typer.Typer(

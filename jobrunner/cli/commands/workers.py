@@ -34,11 +34,10 @@ def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
       jobrunner workers list
     """
     from jobrunner.cli.output.present import to_json, workers_text
-    from jobrunner.protocol.cluster import cluster_view
 
     with open_client(where) as client:
         info = client.cluster(stale=stale)
-    print(to_json({"workers": cluster_view(info).workers}) if as_json else workers_text(info))
+    print(to_json({"workers": info.workers}) if as_json else workers_text(info))
 
 
 @workers.command("drain")

@@ -23,8 +23,7 @@ from jobrunner.cli.output.stdio import redirect_to_devnull
 from jobrunner.encoding.terminal import escape_controls
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.protocol.client import JobStatus
-from jobrunner.protocol.values import ResourceRequest
+from jobrunner.protocol.status import JobStatus, TaskResources
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
@@ -101,7 +100,7 @@ class PlainDisplay:
 
     def show(self, status: JobStatus) -> None:
         # Ignore other jobs' slot counts, which change constantly.
-        line = progress_line(msgspec.structs.replace(status, waiting_behind=""))
+        line = progress_line(msgspec.structs.replace(status, waiting_behind=None))
         failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]
         waiting = status.waiting_for if waiting_text(status) else ""
         done = [stage.done == stage.tasks for stage in status.stages]
@@ -216,7 +215,7 @@ class IdleSlotsHint:
         assert self._status is not None
         status = self._status
         readers = [stage for stage in status.stages if not stage.edges]
-        if status.resources != ResourceRequest() or not any(stage.running for stage in readers):
+        if status.resources != TaskResources() or not any(stage.running for stage in readers):
             return
         with contextlib.suppress(JobrunnerError, CancelledError):
             tasks = sum(stage.tasks for stage in readers)

@@ -3,28 +3,30 @@
 import base64
 import json
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.ids import AttemptId, RecordPosition
-from jobrunner.protocol.client import (
-    NO_TASK,
-    ClusterEventLog,
+from jobrunner.protocol.client import JobError, is_chain
+from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
+from jobrunner.protocol.status import (
+    ClusterHistory,
     ClusterInfo,
-    HistoryEvent,
-    JobError,
+    ConsensusInfo,
     JobHistory,
+    JobHistoryEntry,
+    JobSkew,
     JobStatus,
     StageStatus,
-    is_chain,
+    TaskResources,
     limit_note_of,
+    public_fields,
+    public_form,
 )
-from jobrunner.protocol.cluster import ConsensusView, age_s, cluster_view, locks_view, mode_of
-from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
-from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, JobSkew, Priority
-from jobrunner.system.clock import rfc3339
+from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, Priority
+from jobrunner.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.launch import Actor, RayStatus
@@ -74,16 +76,17 @@ def ray_lines(ray: "RayStatus") -> list[str]:
     waiting = [actor.name for actor in ray.actors if actor.status is None]
     if waiting:
         lines.append(f"warning: not placed on a node: {', '.join(waiting)}")
-    stopped = [a.name for a in ray.actors if a.status is not None and not a.status.pid]
+    stopped = [actor.name for actor in ray.actors if actor.status is not None and not actor.status.pid]
     if stopped:
         lines.append(f"warning: placed, but its daemon is not running: {', '.join(stopped)}")
     for node, left_s in ray.draining.items():
         there = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
-        if math.isinf(left_s):
-            when = ""
-        else:
+        if not there:
+            continue
+        when = ""
+        if not math.isinf(left_s):
             when = f" in {left_s:.0f} s"
-        lines += [f"warning: Ray is draining node {node}{when}: {', '.join(there)}"] if there else []
+        lines.append(f"warning: Ray is draining node {node}{when}: {', '.join(there)}")
     if ray.quorum_survives_node_loss is False:
         lines.append(f"warning: {ONE_NODE}")
     return lines
@@ -94,18 +97,18 @@ _SKEW_FACTOR = 3  # Report partitions of at least this multiple of the median si
 
 def to_json(value: object) -> str:
     """Return ASCII-only JSON, which is printable in any stdout encoding. Structs become objects."""
-    return json.dumps(msgspec.to_builtins(value), indent=2)
+    return json.dumps(msgspec.to_builtins(public_form(value)), indent=2)
 
 
 def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
     """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
-    view = cluster_view(info)
     if ray is None:
-        return view
-    return {**msgspec.structs.asdict(view), "ray": ray_object(ray)}
+        return info
+    return {**public_fields(info), "ray": ray_object(ray)}
 
 
 _RECORD_CHARS_MAX = 100
+_PHASE_SHOWN_S = 0.05  # A shorter phase would show as 0.0.
 _STAGES_MAX = 4  # With more stages than this, the progress line shows only the active ones.
 
 
@@ -113,8 +116,9 @@ def _stages_text(stages: Sequence[StageStatus]) -> str:
     if len(stages) <= _STAGES_MAX:
         return ", ".join(map(_stage_text, stages))
     left = [stage for stage in stages if stage.done < stage.tasks]
-    now = [stage for stage in left if stage.attempts.get("started")][:_STAGES_MAX] or left[:1]
-    parts = [f"{len(stages) - len(left)} of {len(stages)} stages done", *map(_stage_text, now)]
+    started = [stage for stage in left if stage.attempts.get("started")]
+    shown = started[:_STAGES_MAX] or left[:1]
+    parts = [f"{len(stages) - len(left)} of {len(stages)} stages done", *map(_stage_text, shown)]
     return ", ".join(parts)
 
 
@@ -132,8 +136,8 @@ def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
     text = status.waiting_for or ""
     if any(text.startswith(f"{stage.name}:") for stage in status.stages):
         return ""
-    if text and now_ms is not None and status.waiting_since_ms:
-        text += f", for {_age(now_ms - status.waiting_since_ms)}"
+    if text and now_ms is not None and status.waiting_since:
+        text += f", for {_age(now_ms - parse_rfc3339(status.waiting_since))}"
     if status.waiting_behind:
         return f"{text}; {status.waiting_behind}"
     return text
@@ -145,7 +149,8 @@ def _age(ms: int) -> str:
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
     units = ((days, "d"), (hours, "h"), (minutes, "min"), (seconds, "s"))
-    return " ".join([f"{count} {unit}" for count, unit in units if count][:2]) or "0 s"
+    parts = [f"{count} {unit}" for count, unit in units if count]
+    return " ".join(parts[:2]) or "0 s"
 
 
 def position_note(position: RecordPosition) -> str:
@@ -155,97 +160,132 @@ def position_note(position: RecordPosition) -> str:
 
 def end_line(status: JobStatus) -> str:
     """Return a one-line summary of a committed job."""
-    if status.finished_ms is None:
-        seconds = ""
-    else:
-        seconds = f" in {max(0, status.finished_ms - status.submitted_ms) / 1000:.1f} s"
+    seconds = ""
+    if status.finished_at is not None:
+        seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
     trial = ""
     if note := limit_note_of(status):
         trial = f", {note}"
     return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 
 
+def _seconds_between(start: str, end: str) -> float:
+    """Return the seconds between two times, which may come from different clocks."""
+    return max(0, parse_rfc3339(end) - parse_rfc3339(start)) / 1000
+
+
 def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     """Return the text of `jobrunner status JOB`. `now_ms` is the local wall-clock time."""
-    waiting = waiting_text(status, now_ms) or status.waiting_for
+    state = status.state.value
+    if waiting := waiting_text(status, now_ms) or status.waiting_for:
+        state += f", waiting for {waiting}"
+    submitted = status.submitted_at
+    if status.user:
+        submitted += f" by {status.user}"
     lines = [
         f"job        {status.id} ({status.name})",
-        f"state      {status.state.value}" + (f", waiting for {waiting}" if waiting else ""),
+        f"state      {state}",
         f"output     {status.output}",
-        f"submitted  {rfc3339(status.submitted_ms)}" + (f" by {status.user}" if status.user else ""),
+        f"submitted  {submitted}",
         *_origin_lines(status),
         *_moved_lines(status),
+        *(f"warning    {text}" for text in status.warnings),
+        *(f"excluded   {worker}" for worker in status.excluded),
+        *_resource_lines(status),
     ]
-    lines += [f"warning    {text}" for text in status.not_promised]
-    lines += [f"excluded   {worker}" for worker in status.excluded]
-    if status.queue != DEFAULT_QUEUE:
-        sharing = [f"queue {status.queue}"]
-    else:
-        sharing = []
-    sharing += [f"priority {status.priority.value}"] if status.priority != Priority.NORMAL else []
-    sharing += [f"at most {_count(status.slots_max, 'slot')}"] if status.slots_max else []
-    lines += [f"sharing    {', '.join(sharing)}"] if sharing else []
-    if status.lock:
-        lines.append(f"lock       {status.lock.name} at {status.lock.lock_service}: {status.lock.state}")
-    lines += [f"resources  {status.resources} for each task"] if str(status.resources) else []
-    if status.finished_ms is not None:
-        lines.append(f"finished   {rfc3339(status.finished_ms)}")
+    if status.finished_at is not None:
+        lines.append(f"finished   {status.finished_at}")
     shows_links = not is_chain(status.stages)  # Otherwise the order of the lines shows them.
     for stage in status.stages:
-        ends = ", ".join(f"{name} {count}" for name, count in stage.attempts.items() if count)
-        lines.append(f"{stage.name:<10} {_stage_text(stage, named=False)}" + (f"; attempts: {ends}" if ends else ""))
-        lines += [f"{'':<10} runs {stage.label}"] if stage.label else []
-        lines += [f"{'':<10} {stage.describe_totals()}"] if stage.label and stage.done else []
-        links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
-        links += [f"writes output {stage.output}"] if stage.output else []
-        lines += [f"{'':<10} {', '.join(links)}"] if links and shows_links else []
-    lines += _skew_lines(status.skew) if status.skew else []
-    for kind, phases in status.phases.items():
-        spent = ", ".join(f"{name} {one.seconds:.1f}" for name, one in phases.items() if one.seconds >= 0.05)
-        lines += [f"seconds    {kind}: {spent} (winning attempts)"] if spent else []
-    lines += [f"counter    {name} = {value}" for name, value in status.counters.items()]
-    lines += [f"skipped    {count} bad records in {file}" for file, count in status.notes.bad_records.items()]
-    lines += [
-        f"encoding   {count} undecodable lines in {file}" for file, count in status.notes.undecodable_lines.items()
-    ]
+        lines += _stage_lines(stage, shows_links=shows_links)
+    if status.skew:
+        lines += _skew_lines(status.skew)
+    lines += _tally_lines(status)
     if status.error:
         lines.append(f"error      {error_line(status.error)}")
     return "\n".join(lines)
 
 
-def _moved_lines(status: JobStatus) -> list[str]:
-    """Describe a job's inputs, its output so far and the estimated time remaining."""
-    if status.sources:
-        lines = [f"reads      {', '.join(status.sources)}"]
-    else:
-        lines = []
-    written = status.written
-    if written.files:
-        parts = f"{_count(written.records, 'record')}, {written.bytes} bytes in {_count(written.files, 'file')}"
-        lines.append(f"wrote      {parts}")
-    if status.left_ms is not None:
-        low, high = (_age(ms) for ms in status.left_ms)
-        lines.append(f"left       {low} to {high}")
-    return lines
-
-
-def _origin_lines(status: JobStatus) -> list[str]:
+def _origin_lines(status: JobStatus) -> Iterator[str]:
     """Describe the command and parameters that started a job."""
     if status.command:
-        lines = [f"command    {status.command}"]
-    else:
-        lines = []
-    return lines + [f"param      {name} = {value}" for name, value in status.params.items()]
+        yield f"command    {status.command}"
+    for name, value in status.params.items():
+        yield f"param      {name} = {value}"
+
+
+def _moved_lines(status: JobStatus) -> Iterator[str]:
+    """Describe a job's inputs, its output so far and the estimated time remaining."""
+    if status.sources:
+        yield f"reads      {', '.join(status.sources)}"
+    written = status.written
+    if written.files:
+        records = _count(written.records, "record")
+        yield f"wrote      {records}, {written.bytes} bytes in {_count(written.files, 'file')}"
+    if status.left_s is not None:
+        low, high = (_age(round(seconds * 1000)) for seconds in status.left_s)
+        yield f"left       {low} to {high}"
+
+
+def _resource_lines(status: JobStatus) -> Iterator[str]:
+    """Describe a job's share of the cluster, its lock and its resources, where they are not the default."""
+    sharing = []
+    if status.queue != DEFAULT_QUEUE:
+        sharing.append(f"queue {status.queue}")
+    if status.priority != Priority.NORMAL:
+        sharing.append(f"priority {status.priority.value}")
+    if status.slots_max:
+        sharing.append(f"at most {_count(status.slots_max, 'slot')}")
+    if sharing:
+        yield f"sharing    {', '.join(sharing)}"
+    if status.lock:
+        yield f"lock       {status.lock.name} at {status.lock.service}: {status.lock.state}"
+    if status.resources != TaskResources():
+        yield f"resources  {status.resources} for each task"
+
+
+def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:
+    head = f"{stage.name:<10} {_stage_text(stage, named=False)}"
+    ends = [f"{name} {count}" for name, count in stage.attempts.items() if count]
+    if ends:
+        head += f"; attempts: {', '.join(ends)}"
+    yield head
+    indent = " " * 11
+    if stage.label:
+        yield f"{indent}runs {stage.label}"
+        if stage.done:
+            yield indent + stage.describe_totals()
+    links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
+    if stage.output:
+        links.append(f"writes output {stage.output}")
+    if links and shows_links:
+        yield indent + ", ".join(links)
+
+
+def _tally_lines(status: JobStatus) -> Iterator[str]:
+    """Describe a job's time by phase, its counters and its bad input."""
+    for kind, phases in status.phases.items():
+        spent = [f"{name} {one.seconds:.1f}" for name, one in phases.items() if one.seconds >= _PHASE_SHOWN_S]
+        if spent:
+            yield f"seconds    {kind}: {', '.join(spent)} (winning attempts)"
+    for name, value in status.counters.items():
+        yield f"counter    {name} = {value}"
+    for file, count in status.notes.bad_records.items():
+        yield f"skipped    {_count(count, 'bad record')} in {file}"
+    for file, count in status.notes.undecodable_lines.items():
+        yield f"encoding   {_count(count, 'undecodable line')} in {file}"
 
 
 def _skew_lines(skew: JobSkew) -> list[str]:
     """Describe skewed partitions and heavy hitters."""
-    median = skew.usual_bytes
+    median = skew.median_bytes
     lines = []
     for one in skew.partitions:
         if one.bytes >= _SKEW_FACTOR * max(1, median):
             text = f"partition {one.partition} has {one.bytes} bytes, {one.rows} rows; the median has {median} bytes"
-            lines.append(f"skew       {text}" + (f"; reduced in {one.parts} parts" if one.parts else ""))
+            if one.parts:
+                text += f"; reduced in {one.parts} parts"
+            lines.append(f"skew       {text}")
     lines += [f"heavy key  {key.key} about {_count(key.rows, 'row')} of map output" for key in skew.keys]
     return lines
 
@@ -254,9 +294,11 @@ def error_line(error: JobError) -> str:
     where = ""
     if error.attempt or error.task:
         where = f" in {error.attempt or error.task}"
-    position = f", in {error.input.url}" if error.input else ""
+    position = ""
     if error.input and error.input.offset >= 0:
         position = f", at byte {error.input.offset} of {error.input.url}"
+    elif error.input:
+        position = f", in {error.input.url}"
     record = ""
     if error.record:
         record = f" ({shown_record(error.record)})"
@@ -265,7 +307,9 @@ def error_line(error: JobError) -> str:
 
 def shown_record(record: str) -> str:
     """Return a record truncated and quoted on one line."""
-    return repr(record[:_RECORD_CHARS_MAX] + ("..." if len(record) > _RECORD_CHARS_MAX else ""))
+    if len(record) > _RECORD_CHARS_MAX:
+        record = record[:_RECORD_CHARS_MAX] + "..."
+    return repr(record)
 
 
 def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | None = None) -> str:
@@ -277,15 +321,16 @@ def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | No
     for job in jobs:
         done = sum(stage.done for stage in job.stages)
         tasks = sum(stage.tasks for stage in job.stages)
-        submitted = rfc3339(job.submitted_ms)
         user = job.user or "-"
-        rows.append((job.id, job.state.value, f"{done}/{tasks}", submitted, user, job.name, job.output))
+        rows.append((job.id, job.state.value, f"{done}/{tasks}", job.submitted_at, user, job.name, job.output))
     heading, *lines = _table_lines(rows)
     parts = [heading]
     for job, line in zip(jobs, lines, strict=True):
-        waiting = waiting_text(job, now_ms)
-        more = [f"waiting for {waiting}"] if waiting else []
-        parts += [line, *(f"  {text}" for text in more + (_origin_lines(job) if long else []))]
+        parts.append(line)
+        if waiting := waiting_text(job, now_ms):
+            parts.append(f"  waiting for {waiting}")
+        if long:
+            parts += [f"  {text}" for text in _origin_lines(job)]
     return "\n".join(parts)
 
 
@@ -309,53 +354,50 @@ def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
         leader = "no leader"
     else:
         leader = f"master {info.leader} is the leader"
-    consensus = cluster_view(info).consensus
-    return "\n".join(
-        [
-            f"cluster {info.cluster_id}: {leader} (epoch {info.epoch})",
-            masters_text(info),
-            consensus_text(consensus),
-            *_election_warning(info, consensus),
-            workers_text(info),
-            f"jobs: {jobs}",
-            *(ray_lines(ray) if ray is not None else []),
-        ]
-    )
+    lines = [
+        f"cluster {info.cluster_id}: {leader} (epoch {info.epoch})",
+        masters_text(info),
+        consensus_text(info.consensus),
+        *_election_warning(info),
+        workers_text(info),
+        f"jobs: {jobs}",
+    ]
+    if ray is not None:
+        lines += ray_lines(ray)
+    return "\n".join(lines)
 
 
-def consensus_text(view: ConsensusView) -> str:
+def consensus_text(consensus: ConsensusInfo) -> str:
     """Describe the protocol, the quorums and the failures that they survive."""
-    head = f"consensus: {view.protocol}"
-    if view.preferred_leaders:
-        head += f", preferred leaders {', '.join(map(str, view.preferred_leaders))}"
-    commit = view.commit_quorum
-    election = view.election_quorum
-    if view.voters == 1:
+    head = f"consensus: {consensus.protocol}"
+    if consensus.preferred_leaders:
+        head += f", preferred leaders {', '.join(map(str, consensus.preferred_leaders))}"
+    commit = consensus.commit_quorum
+    election = consensus.election_quorum
+    if consensus.voters == 1:
         return f"{head}; a single master, so the cluster stops while it is down, and its disk has the only copy"
     return "\n".join(
         [
-            f"{head}; commit quorum {commit} and election quorum {election} of {view.voters} masters",
-            f"  writes continue while the leader reaches {_counted(commit - 1, 'other master')}: "
-            f"{_counted(view.follower_failures_max, 'follower')} may be down",
-            f"  a new leader needs {election} masters: {view.failures_max} may be down, counting the old leader",
-            f"  no acknowledged write is lost with {_counted(view.lost_disks_max, 'lost disk')}",
+            f"{head}; commit quorum {commit} and election quorum {election} of {consensus.voters} masters",
+            f"  writes continue while the leader reaches {_count(commit - 1, 'other master')}: "
+            f"{_count(consensus.follower_failures_max, 'follower')} may be down",
+            f"  a new leader needs {election} masters: {consensus.failures_max} may be down, counting the old leader",
+            f"  no acknowledged write is lost with {_count(consensus.lost_disks_max, 'lost disk')}",
         ]
     )
 
 
-def _election_warning(info: ClusterInfo, view: ConsensusView) -> list[str]:
+def _election_warning(info: ClusterInfo) -> list[str]:
     """Warn if an election would fail. With a small commit quorum, there may still be a leader."""
-    up = sum(master.role not in ("down", "learner") for master in info.masters)
-    if up >= view.election_quorum:
+    consensus = info.consensus
+    up = len([master for master in info.masters if master.role not in ("down", "learner")])
+    if up >= consensus.election_quorum:
         return []
     remedy = "start the others; if their disks are lost, see jobrunner masters recover"
-    if info.leader is not None and up >= view.commit_quorum:
+    if info.leader is not None and up >= consensus.commit_quorum:
         remedy = f"do not stop master {info.leader}; start, replace or remove the others"
-    return [f"  warning: only {up} {'master is' if up == 1 else 'masters are'} up, too few to elect a leader: {remedy}"]
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}{'' if count == 1 else 's'}"
+    verb = "is" if up == 1 else "are"
+    return [f"  warning: only {_count(up, 'master')} {verb} up, too few to elect a leader: {remedy}"]
 
 
 def masters_text(info: ClusterInfo) -> str:
@@ -368,7 +410,7 @@ def masters_text(info: ClusterInfo) -> str:
     lines = [table(rows)]
     for master in info.masters:
         if master.missing_blobs:
-            files = _counted(master.missing_blobs, "file")
+            files = _count(master.missing_blobs, "file")
             lines.append(f"  master {master.id} has yet to copy {files} of active jobs' data from the other masters")
     return "\n".join(lines)
 
@@ -386,16 +428,14 @@ def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
 
 def stage_notes(stage: StageStatus) -> list[str]:
     """Return the counts of a stage's running, failed and lost attempts."""
-    if stage.running:
-        notes = [f"{stage.running} running"]
-    else:
-        notes = []
-    return notes + [f"{stage.attempts[end]} {end}" for end in ("failed", "lost") if stage.attempts.get(end)]
+    counts = {"running": stage.running, "failed": stage.attempts.get("failed"), "lost": stage.attempts.get("lost")}
+    return [f"{count} {name}" for name, count in counts.items() if count]
 
 
 def _stage_text(stage: StageStatus, *, named: bool = True) -> str:
-    notes = stage_notes(stage)
-    text = f"{stage.done}/{stage.tasks}" + (f" ({', '.join(notes)})" if notes else "")
+    text = f"{stage.done}/{stage.tasks}"
+    if notes := stage_notes(stage):
+        text += f" ({', '.join(notes)})"
     if named:
         return f"{stage.name} {text}"
     return text
@@ -413,27 +453,22 @@ def _count(number: int, noun: str) -> str:
 def locks_text(found: LockList) -> str:
     rows = [("LOCK", "MODE", "TOKEN", "AGE", "OWNER", "WAITING")]
     for info in found.locks:
-        rows += _rows(info, found.now_ms)
-    widths = [max(len(row[column]) for row in rows) for column in range(6)]
-    lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    lines = lines if found.locks else ["no locks"]
-    lines += [
-        f"{rfc3339(forced.at_ms)} {forced.name} (token {forced.token}) was force-released "
-        f"from {forced.owner}: {forced.reason}"
-        for forced in found.forced[-5:]
-    ]
+        rows += _lock_rows(info)
+    lines = _table_lines(rows) if found.locks else ["no locks"]
+    for forced in found.forced[-5:]:
+        released = f"{forced.name} (token {forced.token}) was force-released from {forced.owner}"
+        lines.append(f"{forced.at} {released}: {forced.reason}")
     return "\n".join(lines)
 
 
-def _rows(info: LockInfo, now_ms: int) -> list[tuple[str, str, str, str, str, str]]:
+def _lock_rows(info: LockInfo) -> list[tuple[str, str, str, str, str, str]]:
     waiting = str(info.waiting)
     if info.job:
-        return [(info.name, "exclusive", "", "", f"job {info.job}", waiting)]
-    mode = mode_of(info)
-    owners = info.holders or info.delays
-    return [
-        (info.name, mode, str(owner.token), f"{age_s(owner, now_ms):.0f} s", owner.owner, waiting) for owner in owners
-    ] or [(info.name, mode, "", "", "", waiting)]
+        return [(info.name, info.mode, "", "", f"job {info.job}", waiting)]
+    owners = info.holders or info.delayed_by
+    if not owners:
+        return [(info.name, info.mode, "", "", "", waiting)]
+    return [(info.name, info.mode, str(one.token), f"{one.age_s:.0f} s", one.owner, waiting) for one in owners]
 
 
 def key_object(item: KeyValue) -> dict[str, object]:
@@ -448,7 +483,9 @@ def key_object(item: KeyValue) -> dict[str, object]:
 
 def change_object(change: KeyChange) -> dict[str, object]:
     """Return the JSON object of a change. Its `value` is null if the key was deleted."""
-    value = {"value": None} if change.value is None else _value_object(change.value)
+    value: dict[str, object] = {"value": None}
+    if change.value is not None:
+        value = _value_object(change.value)
     return {"revision": change.revision, "key": change.key, **value}
 
 
@@ -465,26 +502,26 @@ def _value_object(value: bytes) -> dict[str, object]:
 
 def of_attempt(history: JobHistory, attempt: AttemptId) -> JobHistory:
     """Filter a task's history to the events of one attempt and those not tied to any attempt."""
-    events = [event for event in history.events if event.attempt in (attempt.attempt, NO_TASK)]
-    own = [event for event in events if event.stage and event.attempt == attempt.attempt]
+    events = [event for event in history.events if event.attempt in (attempt.attempt, None)]
+    own = [event for event in events if event.attempt is not None]
     now = history.now
     if not own:
         now = "this attempt is unknown"
     elif own[-1].what != "assigned":
         now = f"ended: {own[-1].what}"
-    return JobHistory(events, history.dropped, now)
+    return JobHistory(of=str(attempt), now=now, events=events, dropped=history.dropped)
 
 
-def history_text(what: str, history: JobHistory) -> str:
+def history_text(history: JobHistory) -> str:
     """Return one line for each event, with the time since the first one."""
     if not history.events:
-        return f"{what}: {history.now}\n(no events are retained)"
+        return f"{history.of}: {history.now}\n(no events are retained)"
     first = history.events[0]
-    lines = [f"{what}, from {rfc3339(first.at_ms)}"]
+    lines = [f"{history.of}, from {first.at}"]
     width = max(len(_event_text(event)) for event in history.events)
     for event in history.events:
-        seconds = max(0, event.at_ms - first.at_ms) / 1000
-        details = ", ".join(text for text in (_at(event), event.cause) if text)
+        seconds = _seconds_between(first.at, event.at)
+        details = ", ".join(text for text in (_where(event), event.cause) if text)
         lines.append(f"{seconds:>10.3f} s  {_event_text(event).ljust(width)}  {details}".rstrip())
     if history.dropped:
         lines.append(f"({history.dropped} intermediate events of the job were dropped)")
@@ -492,20 +529,12 @@ def history_text(what: str, history: JobHistory) -> str:
     return "\n".join(lines)
 
 
-def _task(event: HistoryEvent) -> str:
-    if not event.stage:
-        return ""
-    return f"{event.stage}/{event.partition}"
-
-
-def _event_text(event: HistoryEvent) -> str:
-    if not event.stage:
+def _event_text(event: JobHistoryEntry) -> str:
+    if event.task is None:
         return event.what
-    if event.attempt == NO_TASK:
-        number = ""
-    else:
-        number = f"/{event.attempt}"
-    return f"{_task(event)}{number} {_readable(event.what)}"
+    if event.attempt is None:
+        return f"{event.task} {_readable(event.what)}"
+    return f"{event.task}/{event.attempt} {_readable(event.what)}"
 
 
 def _readable(what: str) -> str:
@@ -515,60 +544,57 @@ def _readable(what: str) -> str:
     return what
 
 
-def _at(event: HistoryEvent) -> str:
-    if event.worker and event.stage:
+def _where(event: JobHistoryEntry) -> str | None:
+    if event.worker and event.task:
         return f"on {event.worker}"
     return event.worker
 
 
-def cluster_history_text(found: ClusterEventLog) -> str:
+def cluster_history_text(found: ClusterHistory) -> str:
     """Return one line per worker or master event."""
+    lines = []
     if found.dropped:
-        lines = [f"({found.dropped} earlier events were dropped)"]
-    else:
-        lines = []
+        lines.append(f"({found.dropped} earlier events were dropped)")
     width = max((len(event.who) for event in found.events), default=0)
     for event in found.events:
-        cause = f": {event.cause}" if event.cause else ""
-        lines.append(f"{rfc3339(event.at_ms)}  {event.who.ljust(width)}  {event.what}{cause}")
-    return "\n".join(lines or ["no events yet"])
+        line = f"{event.at}  {event.who.ljust(width)}  {event.what}"
+        if event.cause:
+            line += f": {event.cause}"
+        lines.append(line)
+    return "\n".join(lines) or "no events yet"
 
 
 def lock_history_object(name: str, found: LockList) -> dict[str, object]:
-    return {"of": f"lock:{name}", **msgspec.structs.asdict(locks_view(_filter_lock(name, found)))}
+    return {"of": f"lock:{name}", **public_fields(_filter_lock(name, found))}
 
 
 def lock_history_text(name: str, found: LockList) -> str:
     """Describe a lock's holders, waiters, lock delays and forced releases."""
     own = _filter_lock(name, found)
-    lines = [
-        f"{rfc3339(forced.at_ms)}  force-released from {forced.owner} (token {forced.token}): {forced.reason}"
-        for forced in own.forced
-    ]
+    lines = [f"lock {name}"]
+    for forced in own.forced:
+        lines.append(f"{forced.at}  force-released from {forced.owner} (token {forced.token}): {forced.reason}")
+    mode = "free"
     for info in own.locks:
-        lines += _state_lines(info, own.now_ms)
-    lines.append(f"now: {mode_of(own.locks[0]) if own.locks else 'free'}")
-    return "\n".join([f"lock {name}", *lines])
+        lines += _state_lines(info)
+        mode = info.mode
+    lines.append(f"now: {mode}")
+    return "\n".join(lines)
 
 
 def _filter_lock(name: str, found: LockList) -> LockList:
-    return LockList(
-        [info for info in found.locks if info.name == name], False,
-        [forced for forced in found.forced if forced.name == name], found.now_ms,
-    )  # fmt: skip
+    locks = [info for info in found.locks if info.name == name]
+    forced = [one for one in found.forced if one.name == name]
+    return LockList(locks, forced)
 
 
-def _state_lines(info: LockInfo, now_ms: int) -> list[str]:
+def _state_lines(info: LockInfo) -> Iterator[str]:
     if info.job:
-        lines = [f"held by job {info.job}: its output is written there"]
-    else:
-        lines = []
+        yield f"held by job {info.job}: its output is written there"
     for holder in info.holders:
         mode = "shared" if holder.shared else "exclusive"
-        lines.append(f"{rfc3339(holder.since_ms)}  held ({mode}, token {holder.token}) by {holder.owner}, "
-                     f"for {age_s(holder, now_ms):.1f} s")  # fmt: skip
-    for delay in info.delays:
-        lines.append(f"{rfc3339(delay.since_ms)}  in lock delay: its holder {delay.owner} failed")
+        yield f"{holder.since}  held ({mode}, token {holder.token}) by {holder.owner}, for {holder.age_s:.1f} s"
+    for failed in info.delayed_by:
+        yield f"{failed.since}  in lock delay: its holder {failed.owner} failed"
     for position, waiter in enumerate(info.waiters, 1):
-        lines.append(f"{rfc3339(waiter.since_ms)}  {waiter.owner} is waiting, position {position} of {info.waiting}")
-    return lines
+        yield f"{waiter.since}  {waiter.owner} is waiting, position {position} of {info.waiting}"

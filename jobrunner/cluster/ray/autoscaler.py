@@ -50,17 +50,9 @@ from jobrunner.cluster.ray.placement import (
 )
 from jobrunner.errors import JobrunnerError, Refused, Unavailable
 from jobrunner.ids import JobId
-from jobrunner.protocol.client import (
-    ClusterInfo,
-    GetCluster,
-    JobList,
-    JobState,
-    JobStatus,
-    ListJobs,
-    TransferLeadership,
-    WorkerInfo,
-)
+from jobrunner.protocol.client import GetCluster, JobState, ListJobs, TransferLeadership
 from jobrunner.protocol.cluster import DrainWorker
+from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerInfo
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -226,7 +218,7 @@ def open_tasks(job: JobStatus) -> int:
     left = {stage.name: stage for stage in job.stages if stage.done < stage.tasks}
     runnable = [stage for stage in left.values() if not any(edge.source in left for edge in stage.edges)]
     waiting = sum(stage.tasks - stage.done - stage.running for stage in runnable)
-    slots_per_task = max(1, math.ceil(job.resources.milli_cpus / 1000))
+    slots_per_task = math.ceil(job.resources.cpus or 1)
     return waiting * slots_per_task
 
 
@@ -237,8 +229,8 @@ async def _jobs(group: Group) -> list[JobStatus]:
         page = await group.masters.call(ListJobs(after=last), deadline_s=group.timeout_s)
         assert isinstance(page, JobList), page
         jobs += page.jobs
-        last = page.last
-        if not page.more:
+        last = page.next
+        if last is None:
             return jobs
 
 

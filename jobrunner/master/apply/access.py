@@ -25,7 +25,8 @@ from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, D
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, fits_any, slots_for
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState
-from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, ExcludedWorker, JobError
+from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, JobError
+from jobrunner.protocol.status import ExcludedWorker
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
 from jobrunner.protocol.worker import Denial
 

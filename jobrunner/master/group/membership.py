@@ -28,9 +28,9 @@ from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.peers import master_list
 from jobrunner.master.state.commands import RecordEvent
-from jobrunner.protocol.client import MasterInfo
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
 from jobrunner.protocol.messages import message_decoder
+from jobrunner.protocol.status import MasterInfo
 from jobrunner.rpc.client import MasterClient
 from jobrunner.spec.settings import RaftSection
 

@@ -16,8 +16,8 @@ from jobrunner.consensus.core.interfaces import Members
 from jobrunner.errors import JobrunnerError, Refused
 from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
-from jobrunner.protocol.client import MasterInfo
 from jobrunner.protocol.cluster import MasterList, MasterMember
+from jobrunner.protocol.status import MasterInfo
 from jobrunner.rpc.connection import Peer
 from jobrunner.rpc.dialing import HttpSession, fetch
 from jobrunner.rpc.peers import PeerLinks

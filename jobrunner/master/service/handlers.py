@@ -42,7 +42,6 @@ from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
     AttemptList,
     BlobsHeld,
-    ClusterEventLog,
     FindJobs,
     GetAttempts,
     GetCluster,
@@ -52,19 +51,14 @@ from jobrunner.protocol.client import (
     GetJob,
     GetMember,
     HaveBlobs,
-    JobHistory,
-    JobList,
     JobsFound,
-    JobStatus,
     KillJob,
     ListJobs,
-    MemberInfo,
     PrioritizeJob,
     PutBlob,
     SubmitJob,
     Submitted,
     SubmitWithBlobs,
-    TaskColumns,
     TransferLeadership,
     Transferred,
     WaitJob,
@@ -83,8 +77,17 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.status import (
+    Changes,
+    ClusterHistory,
+    GetChanges,
+    JobHistory,
+    JobList,
+    JobStatus,
+    MemberInfo,
+    TaskColumns,
+)
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
-from jobrunner.protocol.views import Changes, GetChanges
 from jobrunner.protocol.worker import (
     CallsReserved,
     GetMapOutputs,
@@ -477,7 +480,7 @@ class Requests:
             await self._master.barrier()
         return views.job_history(self._master.state, message, bytes_max=self._page_bytes)
 
-    async def _get_cluster_events(self, message: GetClusterEvents) -> ClusterEventLog:
+    async def _get_cluster_events(self, message: GetClusterEvents) -> ClusterHistory:
         if not message.stale:
             await self._master.barrier()
         return views.cluster_events(self._master.state, message, bytes_max=self._page_bytes)

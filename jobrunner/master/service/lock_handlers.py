@@ -179,15 +179,13 @@ class LockRequests:
         await self._master.barrier()
         found: list[LockInfo] = []
         shown = 0
-        for info in self._service.names.infos(message.prefix, message.after):
+        names = self._service.names
+        for info in names.infos(message.prefix, message.after, self._master.wall_ms()):
             if shown >= _OWNERS_SHOWN_MAX:
-                return self._page(found, more=True)
+                return LockList(found, list(names.forced), next=found[-1].name)
             found.append(info)
-            shown += 1 + len(info.holders) + len(info.waiters) + len(info.delays)
-        return self._page(found, more=False)
-
-    def _page(self, found: list[LockInfo], *, more: bool) -> LockList:
-        return LockList(found, more, list(self._service.names.forced), self._master.wall_ms())
+            shown += 1 + len(info.holders) + len(info.waiters) + len(info.delayed_by)
+        return LockList(found, list(names.forced))
 
     async def _force(self, message: ForceRelease) -> Ack:
         self._master.leading()

@@ -59,10 +59,10 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs as views
-from jobrunner.protocol.client import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.status import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     CommitTaskDone,

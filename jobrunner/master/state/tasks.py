@@ -26,17 +26,8 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.values import (
-    SHOWN_MAX,
-    AttemptSize,
-    EndCause,
-    JobSkew,
-    KeyWeight,
-    ShownPartition,
-    SplitRule,
-    TaskKind,
-    Weights,
-)
+from jobrunner.protocol.status import HeavyKey, JobSkew, ShownPartition
+from jobrunner.protocol.values import SHOWN_MAX, AttemptSize, EndCause, SplitRule, TaskKind, Weights
 
 # --- skew -------------------------------------------------------------------------------------------------------------
 # A skewed partition is much larger than the median, so its reduce would finish last.
@@ -132,7 +123,7 @@ class PartitionSizes(msgspec.Struct):
         largest = [
             ShownPartition(p, self.bytes[p], self.rows[p], splits.get(p, (0, 0))[1]) for p in self.largest()[:SHOWN_MAX]
         ]
-        keys = [KeyWeight(*item) for item in self._largest_keys()[:SHOWN_MAX]]
+        keys = [HeavyKey(key, rows) for key, rows in self._largest_keys()[:SHOWN_MAX]]
         return JobSkew(self.usual_bytes(partitions), largest, keys)
 
     def splits(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, tuple[int, int]]:
@@ -255,7 +246,7 @@ class Stage(msgspec.Struct):
     # Increased memory request, in bytes, of tasks that ran out of memory.
     memory: dict[int, int] = msgspec.field(default_factory=dict)
     outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs stored on each worker.
-    # Run time histogram of finished attempts, as in StageStatus.
+    # Histogram of finished attempts' run times: bucket N covers [2^(N-1), 2^N) ms.
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
 

@@ -7,10 +7,12 @@ page follows.
 import fnmatch
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
 from jobrunner.encoding import big_integers
 from jobrunner.errors import Refused, Unavailable, UnknownTask
@@ -23,27 +25,40 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
-from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for
+from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for, with_wait_reason
 from jobrunner.protocol.client import (
-    ClusterEventLog,
+    NO_TASK,
     EdgeKind,
     GetClusterEvents,
     GetHistory,
+    HistoryEvent,
     JobError,
-    JobHistory,
-    JobList,
-    JobNotes,
     JobsFound,
-    JobStatus,
     Keeping,
     ListJobs,
-    StageStatus,
-    WorkerInfo,
 )
 from jobrunner.protocol.cluster import Draining
-from jobrunner.protocol.values import EndCause, JobSkew, ResourceRequest, WorkerLoad
-from jobrunner.protocol.views import Changes, JobChange, StageChange
+from jobrunner.protocol.status import (
+    Changes,
+    ClusterHistory,
+    ClusterHistoryEntry,
+    JobChange,
+    JobHistory,
+    JobHistoryEntry,
+    JobList,
+    JobSkew,
+    JobStatus,
+    Quartiles,
+    StageChange,
+    StageStatus,
+    WorkerInfo,
+    base_job_status,
+    base_stage_status,
+)
+from jobrunner.protocol.tally import JobNotes
+from jobrunner.protocol.values import EndCause, ResourceRequest, WorkerLoad
 from jobrunner.protocol.worker import CHAINED_MAX, BlockOwner, MapOutputs, Winner, Winners
+from jobrunner.system.clock import rfc3339
 
 # --- remaining time --------------------------------------------------------------------------------------------------
 # The estimate is a range, based on the durations of finished tasks. It is withheld until every remaining stage has
@@ -121,46 +136,38 @@ def job_status(
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
 ) -> JobStatus:
     """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing."""
-    error = job.error if job.ended else None
-    reason = wait_reason(state, job, workers)
-    if error is not None and job.cleanup_error:
-        message = f"{error.message} (and cleanup was abandoned: {job.cleanup_error})"
-        error = msgspec.structs.replace(error, message=message)
-    cleanup_warnings = (f"cleanup was abandoned: {job.cleanup_error}",) if job.cleanup_error and error is None else ()
-    return JobStatus(
-        id=job.submit.job,
-        name=job.submit.name,
-        state=job.state,
-        waiting_for=reason.text if reason else None,
-        output=job.submit.output,
-        submitted_ms=job.submit.submitted_ms,
-        finished_ms=job.finished_ms,
-        stages=[_stage_status(state, job, stage, in_list=in_list) for stage in job.stages.values()],
-        counters=job.tally.sorted_counters(),
-        phases=job.tally.phases({name: stage.spec.kind for name, stage in job.stages.items()}),
-        notes=job.tally.sorted_notes(),
-        error=error,
+    stages = [_stage_status(state, job, stage) for stage in job.stages.values()]
+    status = replace(
+        base_job_status(job.submit, job.tally, job.state, stages),
         cleaned_up=job.cleaned_up,
         version=job.version,
-        not_promised=(*job.submit.not_promised, *cleanup_warnings),
-        skew=None if in_list else _skew(job),
-        user=job.submit.user,
-        params=job.submit.params,
-        command=job.submit.command,
-        resources=job.submit.resources,
-        waiting_since_ms=reason.since_ms if reason else None,
-        waiting_behind=reason.behind if reason else "",
-        queue=job.submit.queue,
-        priority=job.submit.priority,
-        slots_max=job.submit.slots_max,
-        undelivered=tuple(sorted({one.sink for one in state.outbox.pending.get(job.submit.job, ())})),
-        sources=job.submit.sources,
         written=job.written,
-        ahead=reason.ahead if reason else (),
-        left_ms=time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0)),
-        lock=external_lock_status(state, job) if job.submit.lock_service else None,
-        excluded=() if in_list else excluded_workers(job),
+        lock=external_lock_status(state, job),
+        undelivered=tuple(sorted({one.sink for one in state.outbox.pending.get(job.submit.job, ())})),
     )
+    if job.ended:
+        status = _with_outcome(status, job)
+    if (reason := wait_reason(state, job, workers)) is not None:
+        status = with_wait_reason(status, reason)
+    if (left := time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0))) is not None:
+        low_ms, high_ms = left
+        status = replace(status, left_s=(low_ms / 1000, high_ms / 1000))
+    if in_list:
+        brief = [replace(one, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None) for one in stages]
+        return replace(status, stages=brief)
+    return replace(status, skew=_skew(job), excluded=excluded_workers(job))
+
+
+def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
+    """Add the end time and the error of a job that has ended."""
+    assert job.finished_ms is not None
+    status = replace(status, finished_at=rfc3339(job.finished_ms), error=job.error)
+    if not job.cleanup_error:
+        return status
+    abandoned = f"cleanup was abandoned: {job.cleanup_error}"
+    if job.error is None:
+        return replace(status, warnings=(*status.warnings, abandoned))
+    return replace(status, error=replace(job.error, message=f"{job.error.message} (and {abandoned})"))
 
 
 def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
@@ -170,56 +177,41 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     """
     if len(big_integers.encode(status)) <= bytes_max:
         return status
-    error = status.error and JobError(status.error.kind, status.error.message[:_TEXT_MAX], status.error.task)
+    if (error := status.error) is not None:
+        status = replace(status, error=JobError(error.kind, error.message[:_TEXT_MAX], error.task))
     if status.params:
-        params = {OMITTED: str(len(status.params))}
-    else:
-        params = {}
-    status = msgspec.structs.replace(
-        status, error=error, params=params, command=status.command[:_TEXT_MAX], sources=(), skew=None,
-        not_promised=tuple(text[:_TEXT_MAX] for text in status.not_promised[:_FOUND_MAX]),
-    )  # fmt: skip
+        status = replace(status, params={OMITTED: str(len(status.params))})
+    warnings = tuple(text[:_TEXT_MAX] for text in status.warnings[:_FOUND_MAX])
+    status = replace(status, command=status.command[:_TEXT_MAX], sources=(), skew=None, warnings=warnings)
     if len(big_integers.encode(status)) <= bytes_max:
         return status
-    stages = [msgspec.structs.replace(stage, reruns={}) for stage in status.stages]
+    stages = [replace(stage, reruns={}) for stage in status.stages]
     counters = {OMITTED: len(status.counters)}
-    return msgspec.structs.replace(status, stages=stages, counters=counters, phases={}, notes=JobNotes())
+    return replace(status, stages=stages, counters=counters, phases={}, notes=JobNotes())
 
 
-def _stage_status(state: MasterState, job: JobRecord, stage: Stage, *, in_list: bool) -> StageStatus:
-    attempts = dict(stage.ends)
-    attempts["started"] = stage.started
-    attempts["lost"] = stage.ends.get(EndCause.LOST_WORKER, 0)
-    attempts["superseded"] = stage.ends.get(EndCause.SUPERSEDED, 0)
-    attempts["failed"] = sum(stage.faults.values())
+def _stage_status(state: MasterState, job: JobRecord, stage: Stage) -> StageStatus:
+    attempts = {
+        "started": stage.started,
+        "failed": sum(stage.faults.values()),
+        "lost": stage.ends.get(EndCause.LOST_WORKER, 0),
+        "superseded": 0,
+        **stage.ends,
+    }
     running = len(stage.running)
     if stage.spec.tasks <= CHAINED_MAX:
         running -= sum(map(state.assigned.follows, stage.running.values()))
-    spec = stage.spec
-    tally = job.tally.of_stage(spec.name)
-    status = StageStatus(
-        name=spec.name,
-        kind=spec.kind,
-        tasks=spec.tasks,
-        done=stage.done,
-        running=running,
-        attempts=attempts,
-        run_times=tuple(stage.run_times),
-        edges=spec.edges,
-        output=spec.output if spec.final else "",
-        reused=tally.reused,
-        reruns=dict(sorted(tally.reruns.items())),
-    )
-    if in_list:
-        return status
-    return msgspec.structs.replace(
-        status,
-        label=job.submit.labels.get(spec.name, ""),
-        rows=tally.rows,
-        bytes=tally.bytes,
-        input_rows=tally.input_rows,
-        input_bytes=tally.input_bytes,
-    )
+    status = base_stage_status(job.submit, stage.spec, job.tally, done=stage.done)
+    return replace(status, running=running, attempts=attempts, run_s=_quartiles(stage.run_times))
+
+
+def _quartiles(run_times: Sequence[int]) -> Quartiles | None:
+    """Compute the quartiles of a histogram whose bucket N covers [2^(N-1), 2^N) ms."""
+    if not any(run_times):
+        return None
+    sums = list(accumulate(run_times))
+    p25, p50, p75 = (2 ** bisect_left(sums, sums[-1] * part) / 1000 for part in (0.25, 0.5, 0.75))
+    return Quartiles(p25, p50, p75)
 
 
 def _skew(job: JobRecord) -> JobSkew | None:
@@ -243,12 +235,14 @@ def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYT
             ids = []
     scanned = ids[-_SCANNED_MAX:]
     wanted = _job_filter(request)
-    found = [job for id in reversed(scanned) if wanted(job := state.jobs[id])]
-    page, more = _page((job_status(state, job, in_list=True) for job in found), bytes_max,
-                       min(request.limit or _JOBS_MAX, _JOBS_MAX))  # fmt: skip
+    newest_first = (state.jobs[id] for id in reversed(scanned))
+    statuses = (job_status(state, job, in_list=True) for job in newest_first if wanted(job))
+    page, more = _page(statuses, bytes_max, min(request.limit or _JOBS_MAX, _JOBS_MAX))
     if more:
-        return JobList(page, more, page[-1].id)
-    return JobList(page, len(scanned) < len(ids), scanned[0] if scanned else None)
+        return JobList(page, next=page[-1].id)
+    if len(scanned) < len(ids):
+        return JobList(page, next=scanned[0])
+    return JobList(page)
 
 
 def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
@@ -288,17 +282,41 @@ def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAG
     else:
         now = _task_activity(state, job, task)
     events = (event for event in job.history.events() if event.number > request.after)
-    wanted = (event for event in events if task is None or event.concerns(task))
-    page, more = _page(wanted, bytes_max, request.limit)
-    return JobHistory(page, job.history.dropped, now, more)
+    entries = (_history_entry(event) for event in events if task is None or event.concerns(task))
+    page, more = _page(entries, bytes_max, request.limit)
+    history = JobHistory(of=str(task or request.job), now=now, events=page, dropped=job.history.dropped)
+    if more:
+        return replace(history, next=page[-1].number)
+    return history
 
 
-def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterEventLog:
+def _history_entry(event: HistoryEvent) -> JobHistoryEntry:
+    return JobHistoryEntry(
+        number=event.number,
+        at=rfc3339(event.at_ms),
+        what=event.what,
+        task=f"{event.stage}/{event.partition}" if event.stage else None,
+        attempt=None if event.attempt == NO_TASK else event.attempt,
+        worker=event.worker or None,
+        cause=event.cause or None,
+    )
+
+
+def cluster_events(state: MasterState, request: GetClusterEvents, *, bytes_max: int = PAGE_BYTES) -> ClusterHistory:
     """Return a page of the cluster event log."""
     log = state.event_log
-    events = (event for event in log.events if event.number > request.after)
-    page, more = _page(events, bytes_max)
-    return ClusterEventLog(page, log.count - len(log.events), more)
+    entries = (
+        ClusterHistoryEntry(
+            number=one.number, at=rfc3339(one.at_ms), who=one.who, what=one.what, cause=one.cause or None
+        )
+        for one in log.events
+        if one.number > request.after
+    )
+    page, more = _page(entries, bytes_max)
+    dropped = log.count - len(log.events)
+    if more:
+        return ClusterHistory(page, dropped, next=page[-1].number)
+    return ClusterHistory(page, dropped)
 
 
 def _job_activity(state: MasterState, job: JobRecord) -> str:
@@ -437,11 +455,11 @@ def _outputs_moving(stage: Stage, session: SessionId) -> int:
 def draining(state: MasterState, sessions: list[SessionId]) -> Draining:
     """Return the remaining work of these workers. A worker whose session has ended counts as drained."""
     live = [state.sessions.live[id] for id in sessions if id in state.sessions.live]
-    return Draining(
-        all(state.sessions.is_draining(session) for session in live),
-        sum(len(state.attempts[session.id]) for session in live),
-        sum(outputs_needed(state, session.id) for session in live),
-    )
+    is_draining = all(state.sessions.is_draining(session) for session in live)
+    running = sum(len(state.attempts[session.id]) for session in live)
+    needed = sum(outputs_needed(state, session.id) for session in live)
+    is_drained = is_draining and not running and not needed
+    return Draining(draining=is_draining, running=running, needed=needed, drained=is_drained)
 
 
 def _attempts_in_slots(state: MasterState, session: WorkerSession) -> list[AssignedAttempt]:

@@ -17,15 +17,10 @@ from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
-from jobrunner.protocol.client import (
-    COLUMN_ROWS_MAX,
-    AttemptInfo,
-    AttemptList,
-    GetAttempts,
-    GetColumns,
-    TaskColumns,
-)
+from jobrunner.protocol.client import COLUMN_ROWS_MAX, AttemptInfo, AttemptList, GetAttempts, GetColumns
+from jobrunner.protocol.status import Columns, TaskColumns
 from jobrunner.protocol.values import EndCause
+from jobrunner.system.clock import rfc3339
 
 SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
@@ -42,11 +37,7 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
     last = min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
     runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]
     worker, began_ms, ran_ms, read_kib, written_kib = (runs[field::RUN_FIELDS] for field in range(RUN_FIELDS))
-    return TaskColumns(
-        stage=request.stage,
-        offset=first,
-        tasks=stage.spec.tasks,
-        submitted_ms=job.submitted_ms,
+    columns = Columns(
         state=bytes(stage.state[first:last]),
         began_ms=_little_endian(began_ms),
         ran_ms=_little_endian(ran_ms),
@@ -54,6 +45,8 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
         read_kib=_little_endian(read_kib),
         written_kib=_little_endian(written_kib),
     )
+    began_at = rfc3339(job.submitted_ms)
+    return TaskColumns(stage=request.stage, offset=first, tasks=stage.spec.tasks, began_at=began_at, columns=columns)
 
 
 def _short(column: "array[int]") -> "array[int]":

@@ -20,8 +20,9 @@ from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.client import ExternalLockStatus, JobAhead, JobStatus
+from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
+from jobrunner.system.clock import rfc3339
 
 IMPORTS = "its workers: they import its modules, fetch its files or install its requirements"
 NO_QUORUM = "a quorum of the masters: there is no leader"
@@ -91,19 +92,28 @@ def waiting_for(state: MasterState, job: JobRecord) -> str | None:
     return reason.text
 
 
+def with_wait_reason(status: JobStatus, reason: WaitReason) -> JobStatus:
+    since = None
+    if reason.since_ms is not None:
+        since = rfc3339(reason.since_ms)
+    return msgspec.structs.replace(
+        status, waiting_for=reason.text, waiting_since=since, waiting_behind=reason.behind or None, ahead=reason.ahead
+    )
+
+
 def without_quorum(status: JobStatus) -> JobStatus:
     """Return the status with the wait reason that a master without a leader reports."""
     if status.waiting_for is None:
         return status
-    return msgspec.structs.replace(status, waiting_for=NO_QUORUM, waiting_since_ms=None, waiting_behind="")
+    return msgspec.structs.replace(status, waiting_for=NO_QUORUM, waiting_since=None, waiting_behind=None)
 
 
 def with_throttling(status: JobStatus, throttling: Throttling | None) -> JobStatus:
     """Return the status with a rate limit as its wait reason, if one holds back the running attempts."""
-    if throttling is None or status.waiting_since_ms is not None or not any(one.running for one in status.stages):
+    if throttling is None or status.waiting_since is not None or not any(one.running for one in status.stages):
         return status
     text = f"its rate limit of {throttling.rate:g} call{'s' if throttling.rate != 1 else ''} per second"
-    return msgspec.structs.replace(status, waiting_for=text, waiting_since_ms=throttling.since_ms)
+    return msgspec.structs.replace(status, waiting_for=text, waiting_since=rfc3339(throttling.since_ms))
 
 
 def _access_reason(state: MasterState, job: JobRecord, needed: Requirement, since_ms: int) -> WaitReason:
@@ -122,14 +132,19 @@ def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStat
     from jobrunner.external_locks.address import parse_external_lock  # Lazy: rarely needed.
 
     address = parse_external_lock(lock.lock_service)
-    return ExternalLockStatus(address.lock_name(lock.output), address.shown, lock.state, lock.since_ms)
+    return ExternalLockStatus(
+        name=address.lock_name(lock.output), service=address.shown, state=lock.state, since=rfc3339(lock.since_ms)
+    )
 
 
 def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
-    lock = external_lock_status(state, job)
-    assert lock is not None
-    detail = state.external_locks.locks[job.submit.job].detail
-    return WaitReason(f"the lock {lock.name} at {lock.lock_service}{detail and ', '}{detail}", lock.since_ms)
+    status = external_lock_status(state, job)
+    assert status is not None
+    lock = state.external_locks.locks[job.submit.job]
+    text = f"the lock {status.name} at {status.service}"
+    if lock.detail:
+        text += f", {lock.detail}"
+    return WaitReason(text, lock.since_ms)
 
 
 def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:

@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
-from jobrunner.protocol.views import JobView, View
+from jobrunner.protocol.status import JobStatus, public_form
 from jobrunner.system.clock import DurationCounts
 from jobrunner.web.access.authorization import Caller, check_again
 from jobrunner.web.api.rest import TABLE
@@ -127,7 +127,7 @@ class App:
             query = {name: request.query.getall(name) for name in request.query}
             params = from_query(route.parameters, values, query)
 
-        async def handle() -> View | TextResponse | StreamResult:
+        async def handle() -> msgspec.Struct | TextResponse | StreamResult:
             async with nullcontext() if route.waits else self._acquire_permit():
                 return await route.handler(self._source, params, caller)
 
@@ -141,7 +141,10 @@ class App:
         return await self._cached(request, route, handle)
 
     async def _cached(
-        self, request: web.Request, route: Route, handle: Callable[[], Awaitable[View | TextResponse | StreamResult]]
+        self,
+        request: web.Request,
+        route: Route,
+        handle: Callable[[], Awaitable[msgspec.Struct | TextResponse | StreamResult]],
     ) -> web.Response:
         """Return the result of `handle` as JSON, or a sufficiently recent cached response."""
         accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
@@ -154,9 +157,9 @@ class App:
                 headers = {}
             result = await handle()
             if route.created:
-                assert isinstance(result, JobView)
+                assert isinstance(result, JobStatus)
                 headers["Location"] = f"jobs/{result.id}"  # Relative, because a proxy may add a path prefix.
-            body = msgspec.json.encode(result)
+            body = msgspec.json.encode(public_form(result))
             if accepts_gzip and len(body) >= _COMPRESS_BYTES_MIN:
                 headers["Content-Encoding"] = "gzip"
                 body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)

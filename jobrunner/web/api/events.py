@@ -18,8 +18,8 @@ from aiohttp_sse import sse_response
 
 from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.ids import JobId
-from jobrunner.protocol.client import GetHistory, JobHistory
-from jobrunner.protocol.views import Changes, GetChanges, history_view
+from jobrunner.protocol.client import GetHistory
+from jobrunner.protocol.status import Changes, GetChanges, JobHistory
 from jobrunner.web.access.authorization import check_again
 from jobrunner.web.api.source import Source
 
@@ -116,9 +116,9 @@ async def batch_after(source: Source, job: JobId | None, last: EventBatch) -> Ev
         history = await source.call(GetHistory(job, after=seen, stale=True))
         assert isinstance(history, JobHistory)
         if history.events:
-            events.append(Event("history", _json({"events": history_view(job, history).events})))
+            events.append(Event("history", _json({"events": history.events})))
             seen = history.events[-1].number
-        if not history.more:
+        if history.next is None:
             break
     return EventBatch(events, changes.index, seen)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.protocol.values import Message
 from jobrunner.web.api.routes import API, Route, Table
 
 _REF = "#/components/schemas/{name}"
@@ -35,10 +36,11 @@ def document(table: Table) -> bytes:
     """Return the document as JSON."""
     responses = [route.response for route in table.routes if not isinstance(route.response, str)]
     kinds = [route.parameters for route in table.routes]
-    _, schemas = msgspec.json.schema_components([ProblemView, *responses, *kinds], ref_template=_REF)
+    _, schemas = msgspec.json.schema_components(kinds, ref_template=_REF)
     inputs = {kind: schemas.pop(kind.__name__) for kind in {*kinds}}
-    for schema in schemas.values():
-        schema.pop("additionalProperties", None)  # Responses may gain fields at any time.
+    _, response_schemas = msgspec.json.schema_components([ProblemView, *responses], ref_template=_REF)
+    for name, schema in response_schemas.items():
+        schemas[name] = _as_response(schema)
     paths: dict[str, dict[str, Any]] = {}
     for route in table.routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(table, route, inputs[route.parameters])
@@ -60,6 +62,18 @@ def document(table: Table) -> bytes:
             },
         }
     )
+
+
+def _as_response(schema: dict[str, Any]) -> dict[str, Any]:
+    """Adapt the schema of a struct to its `public_form`, which has no tag and omits no field."""
+    if "properties" not in schema:
+        return schema
+    schema.pop("additionalProperties", None)  # Responses may gain fields at any time.
+    fields = schema["properties"]
+    fields.pop(Message.__struct_config__.tag_field, None)
+    for field in fields.values():
+        field.pop("default", None)
+    return {**schema, "required": list(fields)}
 
 
 def _problem(text: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The REST handlers, which translate parameters into master requests and the responses into JSON views."""
+"""The REST handlers, which translate parameters into requests to the masters."""
 
 import asyncio
 import sys
@@ -7,58 +7,28 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from jobrunner.errors import Denied, JobEnded, Refused, SpecError, UnknownTask
-from jobrunner.ids import AttemptId, JobId, StageName, TaskId, Token, parse_job_id, parse_path
+from jobrunner.ids import AttemptId, JobId, StageName, TaskId, parse_job_id, parse_path
 from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
-    ClusterEventLog,
-    ClusterInfo,
     GetAttempts,
     GetCluster,
     GetClusterEvents,
     GetColumns,
     GetHistory,
     GetJob,
-    JobHistory,
-    JobList,
     JobState,
-    JobStatus,
     KillJob,
     ListJobs,
     PrioritizeJob,
-    TaskColumns,
     TransferLeadership,
     Transferred,
 )
-from jobrunner.protocol.cluster import (
-    ClusterEventsView,
-    ClusterView,
-    Draining,
-    DrainingView,
-    DrainWorker,
-    LeaderView,
-    LocksView,
-    cluster_events_view,
-    cluster_view,
-    locks_view,
-)
+from jobrunner.protocol.cluster import Draining, DrainWorker
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobHistory, JobList, JobStatus, TaskColumns
 from jobrunner.protocol.values import Message, Priority
-from jobrunner.protocol.views import (
-    AttemptsView,
-    AttemptView,
-    ColumnsView,
-    HistoryView,
-    JobsView,
-    JobView,
-    PartsView,
-    attempt_view,
-    columns_view,
-    history_view,
-    job_view,
-    part_views,
-)
 from jobrunner.protocol.worker import GetWinners, Winners
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.web.access.authorization import Caller, WebRole
@@ -68,6 +38,7 @@ from jobrunner.web.api.routes import NoParameters, Parameters, Route, StreamResu
 from jobrunner.web.api.source import Source
 from jobrunner.web.api.submission import JobText, SubmitBody, submit_at_worker
 from jobrunner.web.api.trace import trace_file
+from jobrunner.web.api.views import AttemptsView, AttemptView, PartsView, attempt_view, part_views
 
 # --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
 
@@ -137,22 +108,22 @@ class JobPath(Parameters, frozen=True):
         return parse_job_id(self.job)
 
 
-async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobsView:
+async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobList:
     """List jobs, newest first."""
     after = _job_id(params.after) if params.after else None
-    found: list[JobView] = []
-    more = True
-    while more and len(found) < params.limit:
+    found: list[JobStatus] = []
+    while len(found) < params.limit:
         limit = min(_STEP, params.limit - len(found))
         query = ListJobs(
             stale=not params.fresh, after=after, user=params.user, name=params.name, states=params.state, limit=limit
         )
         page = await call_masters(source, query, JobList)
-        found += map(job_view, page.jobs)
-        after = page.last
-        more = page.more
+        found += page.jobs
+        after = page.next
+        if after is None:
+            break
         await asyncio.sleep(0)
-    return JobsView(found, after if more else None)
+    return JobList(found, after)
 
 
 def _job_id(text: str) -> JobId:
@@ -162,7 +133,7 @@ def _job_id(text: str) -> JobId:
         raise SpecError(f"after: {error}") from None
 
 
-async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobView:
+async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobStatus:
     """Submit a job.
 
     A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
@@ -171,12 +142,12 @@ async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobV
     if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
         raise Denied(f"user: found {params.user}, allowed: {caller.user}")
     id = await submit_at_worker(source, msgspec.structs.replace(params, user=params.user or caller.user))
-    return job_view(await call_masters(source, GetJob(id), JobStatus))
+    return await call_masters(source, GetJob(id), JobStatus)
 
 
-async def get_job(source: Source, params: JobPath, caller: Caller) -> JobView:
+async def get_job(source: Source, params: JobPath, caller: Caller) -> JobStatus:
     """Get a job."""
-    return job_view(await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus))
+    return await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
 
 
 def check_owner(caller: Caller, owner: str) -> None:
@@ -192,7 +163,7 @@ class KillBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobView:
+async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobStatus:
     """Kill a job and delete its partial output.
 
     A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
@@ -203,7 +174,7 @@ async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobView:
     status = await call_masters(source, KillJob(id, reason), JobStatus)
     if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
-    return job_view(status)
+    return status
 
 
 class PriorityBody(Parameters, frozen=True):
@@ -211,14 +182,14 @@ class PriorityBody(Parameters, frozen=True):
     priority: Priority
 
 
-async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> JobView:
+async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> JobStatus:
     """Change the priority of a queued or running job.
 
     Callers with the submit role can change only their own jobs.
     """
     id = parse_job_id(params.job)
     check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
-    return job_view(await call_masters(source, PrioritizeJob(id, params.priority), JobStatus))
+    return await call_masters(source, PrioritizeJob(id, params.priority), JobStatus)
 
 
 # --- job details -----------------------------------------------------------------------------------------------------
@@ -230,11 +201,11 @@ class HistoryQuery(JobPath, frozen=True):
     after: Number = 0
 
 
-async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> HistoryView:
+async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> JobHistory:
     """Get the event history of a job or one of its tasks."""
     task = _task(params.id, params.task)
     query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
-    return history_view(str(task or params.id), await call_masters(source, query, JobHistory))
+    return await call_masters(source, query, JobHistory)
 
 
 def _task(job: JobId, text: str) -> TaskId | None:
@@ -293,10 +264,10 @@ class ColumnsQuery(JobPath, frozen=True, kw_only=True):
     from_: Number = msgspec.field(default=0, name="from")
 
 
-async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> ColumnsView:
+async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> TaskColumns:
     """Get the timing, worker and bytes read and written for each task of a stage."""
     query = GetColumns(params.id, StageName(params.stage), params.from_, stale=not params.fresh)
-    return columns_view(await call_masters(source, query, TaskColumns))
+    return await call_masters(source, query, TaskColumns)
 
 
 async def get_trace(source: Source, params: JobPath, caller: Caller) -> TextResponse:
@@ -348,20 +319,18 @@ class ClusterQuery(Parameters, frozen=True):
     fresh: Fresh = False
 
 
-async def get_cluster(source: Source, params: ClusterQuery, caller: Caller) -> ClusterView:
+async def get_cluster(source: Source, params: ClusterQuery, caller: Caller) -> ClusterInfo:
     """Get the masters, the workers and job counts by state."""
-    return cluster_view(await call_masters(source, GetCluster(stale=not params.fresh), ClusterInfo))
+    return await call_masters(source, GetCluster(stale=not params.fresh), ClusterInfo)
 
 
 class ClusterEventsQuery(ClusterQuery, frozen=True):
     after: Number = 0
 
 
-async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterEventsView:
+async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterHistory:
     """Get the cluster event log."""
-    return cluster_events_view(
-        await call_masters(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterEventLog)
-    )
+    return await call_masters(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterHistory)
 
 
 class WorkerBody(Parameters, frozen=True):
@@ -369,21 +338,17 @@ class WorkerBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
+async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> Draining:
     """Stop assigning new attempts to a worker.
 
     Repeat the request until the response reports that the worker is drained.
     """
-    return _draining(await call_masters(source, DrainWorker(params.worker, reason=params.reason), Draining))
+    return await call_masters(source, DrainWorker(params.worker, reason=params.reason), Draining)
 
 
-async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> DrainingView:
+async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> Draining:
     """Resume assigning attempts to a worker."""
-    return _draining(await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining))
-
-
-def _draining(left: Draining) -> DrainingView:
-    return DrainingView(left.draining, left.drained, left.running, left.needed)
+    return await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining)
 
 
 class MasterBody(Parameters, frozen=True):
@@ -391,12 +356,12 @@ class MasterBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def transfer_leadership(source: Source, params: MasterBody, caller: Caller) -> LeaderView:
+async def transfer_leadership(source: Source, params: MasterBody, caller: Caller) -> Transferred:
     """Transfer leadership to a master.
 
     Responds once that master is the leader.
     """
-    return LeaderView((await call_masters(source, TransferLeadership(params.master), Transferred)).leader)
+    return await call_masters(source, TransferLeadership(params.master), Transferred)
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------
@@ -408,12 +373,13 @@ class LocksQuery(Parameters, frozen=True):
     after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
 
 
-async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LocksView:
+async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LockList:
     """List locks with their holders and waiters."""
     page = await call_masters(source, ListLocks(params.prefix, params.after), LockList)
     if len(page.locks) > params.limit:
-        page = msgspec.structs.replace(page, locks=page.locks[: params.limit], more=True)
-    return locks_view(page)
+        locks = page.locks[: params.limit]
+        return LockList(locks, page.forced, next=locks[-1].name)
+    return page
 
 
 class ReleaseBody(Parameters, frozen=True):
@@ -424,7 +390,7 @@ class ReleaseBody(Parameters, frozen=True):
     ] = 0
 
 
-async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> LocksView:
+async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> LockList:
     """Forcibly release a lock.
 
     The holders find out shortly afterwards. The response shows the lock as it was before the release.
@@ -433,12 +399,12 @@ async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> L
     found = [info for info in page.locks if info.name == params.name]
     if found and found[0].job:
         raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
-    holders = [one.token for info in found for one in info.holders if params.token in (0, one.token)]
+    holders = [one.token for info in found for one in info.holders if one.token and params.token in (0, one.token)]
     if not holders:
         raise Refused(f"lock {params.name} is not held" + (f" with token {params.token}" if params.token else ""))
     for token in holders:
-        await call_masters(source, ForceRelease(params.name, Token(token), params.reason), Ack)
-    return locks_view(msgspec.structs.replace(page, locks=found, more=False))
+        await call_masters(source, ForceRelease(params.name, token, params.reason), Ack)
+    return LockList(found, page.forced)
 
 
 # --- events and OpenAPI ----------------------------------------------------------------------------------------------
@@ -479,20 +445,20 @@ _OPERATE = WebRole.OPERATE
 
 TABLE = Table(
     (
-        Route(method="GET", path="/jobs", parameters=JobsQuery, response=JobsView, handler=list_jobs),
+        Route(method="GET", path="/jobs", parameters=JobsQuery, response=JobList, handler=list_jobs),
         Route(
             method="POST",
             path="/jobs",
             parameters=SubmitBody,
-            response=JobView,
+            response=JobStatus,
             handler=submit_job,
             role=_SUBMIT,
             created=True,
             waits=True,
         ),
-        Route(method="GET", path="/jobs/{job}", parameters=JobPath, response=JobView, handler=get_job),
+        Route(method="GET", path="/jobs/{job}", parameters=JobPath, response=JobStatus, handler=get_job),
         Route(
-            method="GET", path="/jobs/{job}/history", parameters=HistoryQuery, response=HistoryView, handler=get_history
+            method="GET", path="/jobs/{job}/history", parameters=HistoryQuery, response=JobHistory, handler=get_history
         ),
         Route(
             method="GET",
@@ -513,7 +479,7 @@ TABLE = Table(
             method="GET",
             path="/jobs/{job}/stages/{stage}/columns",
             parameters=ColumnsQuery,
-            response=ColumnsView,
+            response=TaskColumns,
             handler=get_columns,
         ),
         Route(method="GET", path="/jobs/{job}/parts", parameters=PartsQuery, response=PartsView, handler=list_parts),
@@ -524,7 +490,7 @@ TABLE = Table(
             method="POST",
             path="/jobs/{job}/kill",
             parameters=KillBody,
-            response=JobView,
+            response=JobStatus,
             handler=kill_job,
             role=_SUBMIT,
             waits=True,
@@ -533,7 +499,7 @@ TABLE = Table(
             method="POST",
             path="/jobs/{job}/priority",
             parameters=PriorityBody,
-            response=JobView,
+            response=JobStatus,
             handler=set_priority,
             role=_SUBMIT,
             waits=True,
@@ -542,7 +508,7 @@ TABLE = Table(
             method="GET",
             path="/cluster",
             parameters=ClusterQuery,
-            response=ClusterView,
+            response=ClusterInfo,
             handler=get_cluster,
             waits=True,
         ),
@@ -550,14 +516,14 @@ TABLE = Table(
             method="GET",
             path="/cluster/history",
             parameters=ClusterEventsQuery,
-            response=ClusterEventsView,
+            response=ClusterHistory,
             handler=get_cluster_history,
         ),
         Route(
             method="POST",
             path="/workers/{worker}/drain",
             parameters=WorkerBody,
-            response=DrainingView,
+            response=Draining,
             handler=drain_worker,
             role=_OPERATE,
             waits=True,
@@ -566,7 +532,7 @@ TABLE = Table(
             method="POST",
             path="/workers/{worker}/resume",
             parameters=WorkerBody,
-            response=DrainingView,
+            response=Draining,
             handler=resume_worker,
             role=_OPERATE,
             waits=True,
@@ -575,17 +541,17 @@ TABLE = Table(
             method="POST",
             path="/masters/{master}/lead",
             parameters=MasterBody,
-            response=LeaderView,
+            response=Transferred,
             handler=transfer_leadership,
             role=_OPERATE,
             waits=True,
         ),
-        Route(method="GET", path="/locks", parameters=LocksQuery, response=LocksView, handler=list_locks, waits=True),
+        Route(method="GET", path="/locks", parameters=LocksQuery, response=LockList, handler=list_locks, waits=True),
         Route(
             method="POST",
             path="/locks/release",
             parameters=ReleaseBody,
-            response=LocksView,
+            response=LockList,
             handler=release_lock,
             role=_OPERATE,
             waits=True,

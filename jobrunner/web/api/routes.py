@@ -11,7 +11,6 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.errors import SpecError
-from jobrunner.protocol.views import View
 from jobrunner.web.access.authorization import Caller, WebRole
 from jobrunner.web.api.source import Source
 
@@ -39,7 +38,7 @@ class StreamResult(msgspec.Struct, frozen=True):
     serve: Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-Handler = Callable[[Source, Any, Caller], Awaitable[View | TextResponse | StreamResult]]
+Handler = Callable[[Source, Any, Caller], Awaitable[msgspec.Struct | TextResponse | StreamResult]]
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -51,7 +50,7 @@ class Route(msgspec.Struct, frozen=True):
     method: str
     path: str
     parameters: type[Parameters]
-    response: type[View] | str
+    response: type[msgspec.Struct] | str
     handler: Handler
     role: WebRole = WebRole.VIEW
     created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.

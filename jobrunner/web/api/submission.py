@@ -25,9 +25,10 @@ import msgspec
 
 from jobrunner.errors import SpecError, Unavailable, Unknown
 from jobrunner.ids import GIVEN_JOB_ID_PATTERN, JobId, parse_job_id
-from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.run_options import SubmitOptions, declared, flag_of, is_required, resolve_options
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.storage.urls import is_local

@@ -13,7 +13,9 @@ from itertools import islice
 
 import msgspec
 
-from jobrunner.protocol.client import AttemptInfo, AttemptList, GetAttempts, GetColumns, JobStatus, TaskColumns
+from jobrunner.protocol.client import AttemptInfo, AttemptList, GetAttempts, GetColumns
+from jobrunner.protocol.status import JobStatus, TaskColumns
+from jobrunner.system.clock import parse_rfc3339
 from jobrunner.web.api.source import Source
 
 _RUN_ROWS = 4096  # Rows per sorted run.
@@ -52,7 +54,7 @@ class _StageColumns:
 
     def add(self, page: TaskColumns) -> None:
         for column, code in _TYPES.items():
-            values = array(code, getattr(page, column))
+            values = array(code, getattr(page.columns, column))
             self.columns[column].extend(values)
 
     def sort(self, first: int) -> None:
@@ -87,7 +89,11 @@ class _StageColumns:
 
 async def trace_file(source: Source, status: JobStatus) -> AsyncIterator[bytes]:
     """Fetch the task timings and return an iterator over the file's chunks."""
-    now_ms = (status.finished_ms or int(time.time() * 1000)) - status.submitted_ms
+    if status.finished_at is None:
+        end_ms = int(time.time() * 1000)
+    else:
+        end_ms = parse_rfc3339(status.finished_at)
+    now_ms = end_ms - parse_rfc3339(status.submitted_at)
     runs: list[Iterator[Bar]] = [iter(await _failed(source, status))]
     for stage in status.stages:
         columns = await _columns(source, status, _StageColumns(stage.name, stage.kind))
@@ -116,11 +122,11 @@ async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _
     while rows < tasks:
         page = await source.call(GetColumns(status.id, found.name, rows, stale=True))  # type: ignore[arg-type]
         assert isinstance(page, TaskColumns)
-        if not page.state:
+        if not page.columns.state:
             break
         found.add(page)
         tasks = page.tasks
-        rows = rows + len(page.state)
+        rows += len(page.columns.state)
         await asyncio.sleep(0)
     for first in range(0, rows, _RUN_ROWS):
         found.sort(first)
@@ -137,9 +143,10 @@ async def _failed(source: Source, status: JobStatus) -> list[Bar]:
         assert isinstance(page, AttemptList)
         infos += page.attempts
         after = page.next or None
+    submitted_ms = parse_rfc3339(status.submitted_at)
     return sorted(
         Bar(
-            began_ms=max(0, info.began_ms - status.submitted_ms),
+            began_ms=max(0, info.began_ms - submitted_ms),
             worker=info.worker_id or 0,
             ran_ms=max(0, (info.ended_ms or info.began_ms) - info.began_ms),
             name=f"{info.attempt.stage}/{info.attempt.partition}/{info.attempt.attempt}",

@@ -3,8 +3,9 @@
 import secrets
 from collections.abc import Sequence
 
-from jobrunner.protocol.client import AttemptInfo, ClusterInfo, GetCluster
+from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.protocol.values import Message
 from jobrunner.spec.settings import Settings
 from jobrunner.web.access.authorization import Authorizer, Caller

@@ -24,11 +24,12 @@ from jobrunner.errors import CorruptData, DirectoryCopied, JobEnded, JobrunnerEr
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import JobId, SlotOwner, Token
 from jobrunner.planner.plan import AttemptPlan, JobPlan
-from jobrunner.protocol.client import GetJob, JobState, JobStatus
+from jobrunner.protocol.client import GetJob, JobState
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.host import this_host
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.secret_masking import mask_values, sanitize, secret_values
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     RESERVE_TIMEOUT_S,

@@ -21,8 +21,9 @@ from jobrunner.errors import Denied, DirectoryCopied, JobrunnerError, Refused, S
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.client import GetJob, JobStatus
+from jobrunner.protocol.client import GetJob
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
     BlockOffer,
@@ -273,7 +274,7 @@ class MasterSession:
             assert isinstance(status, JobStatus), status
             if status.cleaned_up:
                 break
-            if status.finished_ms is None:
+            if status.finished_at is None:
                 return
             await asyncio.sleep(_CLEAN_UP_POLL_S)
         try:

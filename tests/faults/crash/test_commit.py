@@ -12,7 +12,8 @@ import pytest
 
 from jobrunner.client.handle import JobHandle
 from jobrunner.failpoints import NAMES
-from jobrunner.protocol.client import JobState, JobStatus
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import JobStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import Text, check_no_temporary_files, check_output, cluster_for, make_text
 from tests.support.crash_faults import Faults, end_stopped, kill_worker_of, make_ready, process_state, worker_of

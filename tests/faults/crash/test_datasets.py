@@ -12,7 +12,6 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.cli.output.present import status_text
-from jobrunner.protocol.views import job_view
 from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import SETTINGS, cluster_for
 from tests.support.generated_pipelines import Pipelines
@@ -104,7 +103,7 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
             ordered.map(crash).collect(cluster=cluster.directory)
         corrected = ordered.map(lambda record: (Added(record.number), record))
         assert corrected.collect(cluster=cluster.directory, resume=True) == [(Added(n), Kept(n)) for n in range(4)]
-        assert job_view(cluster.client.job(cluster.client.jobs()[0].id).status()).stages[0].reused == 2
+        assert cluster.client.job(cluster.client.jobs()[0].id).status().stages[0].reused == 2
 
 
 @pytest.mark.parametrize(

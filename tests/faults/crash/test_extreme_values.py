@@ -12,7 +12,8 @@ import pytest
 from jobrunner.cluster.local import cluster_down, masters_of
 from jobrunner.errors import JobrunnerError
 from jobrunner.master.group.backup import decode_backup, state_of
-from jobrunner.protocol.client import JobState, JobStatus, TransferLeadership
+from jobrunner.protocol.client import JobState, TransferLeadership
+from jobrunner.protocol.status import JobStatus
 from jobrunner.testing.local import LocalCluster
 from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values

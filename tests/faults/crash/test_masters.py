@@ -19,7 +19,7 @@ import pytest
 from jobrunner.client.handle import JobHandle
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.master.state.commands import EndSession
-from jobrunner.protocol.client import JobStatus, MasterInfo
+from jobrunner.protocol.status import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
 from jobrunner.system.portable import descendants, process_alive
 from jobrunner.testing.local import LocalCluster, wait_until

@@ -18,8 +18,9 @@ from jobrunner.client.handle import JobHandle
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import MemberRefused
-from jobrunner.protocol.client import JobState, MasterInfo
-from jobrunner.protocol.cluster import AddMaster, MasterList, cluster_view
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.cluster import AddMaster, MasterList
+from jobrunner.protocol.status import MasterInfo
 from jobrunner.spec.load import resolve_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
@@ -172,7 +173,7 @@ def test_learner_that_is_down_does_not_break_status(field: Testbed) -> None:
     cluster.client.connection.call(AddMaster(7, learner, "127.0.0.1:1"), MasterList)
     try:
         info = cluster.status()
-        assert (info.masters[-1].role, cluster_view(info).consensus.voters) == ("down", 3)
+        assert (info.masters[-1].role, info.consensus.voters) == ("down", 3)
     finally:
         cluster.client.remove_master(learner)
 

@@ -11,7 +11,7 @@ import pytest
 from jobrunner import Client, Unavailable
 from jobrunner.cluster.local import start_daemons, start_error
 from jobrunner.errors import SpecError
-from jobrunner.protocol.cluster import ConsensusView, cluster_view
+from jobrunner.protocol.status import ConsensusInfo
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, make_text
 from tests.support.crash_jobs import slow_reduce
@@ -22,8 +22,8 @@ from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
 PATIENT = {**SETTINGS, "raft.election_ms": 5000}
 
 
-def consensus_of(cluster: LocalCluster) -> ConsensusView:
-    return cluster_view(cluster.status()).consensus
+def consensus_of(cluster: LocalCluster) -> ConsensusInfo:
+    return cluster.status().consensus
 
 
 def value_of(client: Client, key: str) -> bytes | None:
@@ -36,7 +36,7 @@ def test_word_count_survives_loss_of_leader_and_worker(tmp_path: Path) -> None:
     text, gate = make_text(tmp_path / "in", files=6, lines=40), tmp_path / "gate"
     with cluster_for(tmp_path, {**SETTINGS, **PAXOS, "cluster.preferred_leaders": "2"}) as cluster:
         wait_until(lambda: cluster.status().leader == 2, what="the preferred leader")
-        assert consensus_of(cluster) == ConsensusView("paxos", 3, 2, 2, [2], 1, 1, 1)
+        assert consensus_of(cluster) == ConsensusInfo("paxos", 3, 2, 2, [2], 1, 1, 1)
         handle = cluster.client.submit(
             slow_reduce, input=[text.directory], output=tmp_path / "o" / "out", reducers=4,
             params={"reduce_gate": str(gate)},
@@ -55,7 +55,7 @@ def test_word_count_survives_loss_of_leader_and_worker(tmp_path: Path) -> None:
 def test_two_of_five_masters_commit_and_regain_an_election_quorum(tmp_path: Path) -> None:
     """Three disks are lost. Replacing one master and removing two leaves a group that can lose its leader."""
     with cluster_for(tmp_path, {**PATIENT, **FLEXIBLE}, masters=5, workers=0) as cluster:
-        assert consensus_of(cluster) == ConsensusView("paxos", 5, 2, 4, [], 1, 3, 1)
+        assert consensus_of(cluster) == ConsensusInfo("paxos", 5, 2, 4, [], 1, 3, 1)
         leader = cluster.leader().id
         _, replaced, *removed = (master.id for master in cluster.masters if master.id != leader)
         for master_id in (replaced, *removed):

@@ -58,4 +58,4 @@ def test_slow_publication_is_speculated_and_leaves_one_output(
     check_output(cluster, status, text)
     assert len(entries(tmp_path / "out", "part-*")) == FILES
     events = handle.history().events
-    assert [one.what for one in events if one.stage == "publish"] == ["assigned", "assigned", "superseded", "done"]
+    assert [one.what for one in events if one.task == "publish/0"] == ["assigned", "assigned", "superseded", "done"]

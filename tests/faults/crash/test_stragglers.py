@@ -9,7 +9,7 @@ import pytest
 
 from jobrunner.client.client import Client
 from jobrunner.client.handle import JobHandle
-from jobrunner.protocol.client import StageStatus
+from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held
 from tests.support.crash_cluster import LONG_LEASES, check_output, cluster_for, make_text

@@ -14,7 +14,8 @@ import pytest
 from jobrunner.api.job import Job
 from jobrunner.client.client import Client
 from jobrunner.client.handle import JobHandle
-from jobrunner.protocol.client import JobState, StageStatus
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held, large, random_map
 from tests.support.crash_cluster import (

@@ -314,7 +314,7 @@ class Campaign:
     async def _check_job_views(self, id: JobId) -> None:
         status = await self._ask(client.GetJob(id))
         present.status_text(status)
-        await self._ask(client.GetHistory(id))
+        present.history_text(await self._ask(client.GetHistory(id)))
         attempts = (await self._ask(client.GetAttempts(id, failed_only=True))).attempts
         for route in _ROUTES:
             if route.method == "GET" and route.path_names == ["job"]:

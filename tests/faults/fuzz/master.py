@@ -19,9 +19,9 @@ from jobrunner.master.state.commands import AnyCommand, CommandEntry, decode_ent
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views import jobs
-from jobrunner.protocol.client import ClusterInfo, ConsensusInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
+from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.worker import Instruct
 from jobrunner.rpc.channel import Channel
 from jobrunner.spec.settings import LimitsSection, Settings, SharingSection
@@ -150,5 +150,11 @@ class FuzzedMaster:
         avoided = self.controller.health.reasons(self.seconds)
         workers = jobs.worker_infos(self.state, set(), avoided, self.controller.loads)
         return ClusterInfo(
-            "c", 0, self.epoch, [(await self.member_info()).info], workers, {}, ConsensusInfo("raft", 1, 1, 1, [])
+            "c",
+            0,
+            self.epoch,
+            [(await self.member_info()).info],
+            workers,
+            {},
+            ConsensusInfo.of("raft", voters=1, commit=1, election=1),
         )

@@ -16,6 +16,7 @@ from pathlib import Path
 from jobrunner import Client, JobrunnerError, LockBusy, LockLost
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.protocol.client import AttemptInfo
+from jobrunner.system.clock import parse_rfc3339
 from tests.faults.linearizability.history import JOBS, KEYS, LINES, LOCKS, WINNERS, Recorder
 
 SETTINGS = {"limits.connect_timeout_ms": 1500, "limits.call_timeout_ms": 500}
@@ -132,7 +133,7 @@ class Worker:
         """Record the holders and the ordered waiters of the current locks."""
         started = time.monotonic()
         for info in self.client.locks(f"{_epoch()}/").locks:
-            waiters = [[one.client, one.since_ms] for one in info.waiters]
+            waiters = [[one.client, parse_rfc3339(one.since)] for one in info.waiters]
             holders = [[one.client, one.token] for one in info.holders]
             self.recorder.seen(LINES, info.name, "line", [waiters, holders], started)
         time.sleep(self.rng.uniform(0.02, 0.08))

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
-from jobrunner.protocol.client import MasterInfo
+from jobrunner.protocol.status import MasterInfo
 from jobrunner.spec.load import resolve_settings
 from jobrunner.system.portable import process_started
 from jobrunner.testing.local import LocalCluster, wait_until

@@ -13,7 +13,7 @@ from jobrunner.client.client import Client
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.recovery import Recovery, restore_cluster, wall_ms
 from jobrunner.errors import CorruptData, SpecError, Unavailable
-from jobrunner.protocol.client import ClusterInfo, MasterInfo
+from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.testing.local import wait_until
 from tests.support.service_units import daemon, exec_start, machines, start_pod
 

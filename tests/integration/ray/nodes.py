@@ -16,7 +16,7 @@ from typing import Any
 
 from jobrunner.client.client import Client
 from jobrunner.commit.reader import verify_output
-from jobrunner.protocol.client import ClusterInfo
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.testing.local import daemons_logs, wait_until
 from tests.support.bad_jobs import Gate
 from tests.support.crash_cluster import Text, check_no_temporary_files, make_text, read_counts

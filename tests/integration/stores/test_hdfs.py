@@ -295,7 +295,7 @@ class Testbed:
     def check(self, handle: JobHandle) -> None:
         """Wait for a job, and assert that its output is correct and complete, with no leftovers next to it."""
         status = handle.ended(200, cleanup=True)
-        assert status.state == JobState.COMMITTED and not status.not_promised, status.error
+        assert status.state == JobState.COMMITTED and not status.warnings, status.error
         output = open_output(status.output)
         assert output.job == status.id and verify_output(status.output).ok
         assert sorted(output) == sorted(self.text.counts.items())

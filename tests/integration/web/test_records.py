@@ -9,7 +9,8 @@ from pathlib import Path
 
 from jobrunner import Job, Sum
 from jobrunner.ids import AttemptId, StageName
-from jobrunner.protocol.client import ClusterEventLog, GetClusterEvents, GetColumns, JobState, OutputTotals, TaskColumns
+from jobrunner.protocol.client import GetClusterEvents, GetColumns, JobState, OutputTotals
+from jobrunner.protocol.status import ClusterHistory, TaskColumns
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 
@@ -48,7 +49,7 @@ def test_finished_job_retains_timings_sizes_record_and_logs(tmp_path: Path) -> N
         size = sum(part.stat().st_size for part in (tmp_path / "out").glob("part*"))
         assert status.written == OutputTotals(2, 2, size)
         for stage, seconds in (("map", 2), ("reduce", 0)):
-            columns = good._connection.call(GetColumns(good.id, StageName(stage)), TaskColumns)
+            columns = good._connection.call(GetColumns(good.id, StageName(stage)), TaskColumns).columns
             assert list(columns.state) == [2, 2]
             assert all(ran >= 1000 * seconds for ran in numbers(columns.ran_ms)) and all(numbers(columns.ran_ms))
             assert all(numbers(columns.read_kib)) and all(numbers(columns.written_kib))
@@ -70,7 +71,7 @@ def test_finished_job_retains_timings_sizes_record_and_logs(tmp_path: Path) -> N
         wait_until(lambda: any(worker.state == "lost" for worker in cluster.status().workers), what="the loss")
         shutil.rmtree(cluster.directory / "jobs")
         assert "about to fail" in jobrunner(cluster, "logs", str(first.attempt))
-        events = bad._connection.call(GetClusterEvents(), ClusterEventLog).events
+        events = bad._connection.call(GetClusterEvents(), ClusterHistory).events
         lost = next(event for event in events if event.what == "lost")
         assert lost.who.startswith(f"worker {first.worker_id} ") and lost.cause == "its process exited"
         assert [event.what for event in events].count("became leader") == 1

@@ -22,7 +22,6 @@ from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
     HostRules,
-    JobStatus,
     KillJob,
     PrioritizeJob,
     PutBlob,
@@ -32,6 +31,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, SplitRule, TaskKind
 from jobrunner.spec.plan_values import DataHost
 from tests.simulation.cluster.faults import QUEUES

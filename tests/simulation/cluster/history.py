@@ -29,7 +29,8 @@ from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.resources import size_at
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.master.state.tasks import Stage
-from jobrunner.protocol.client import EdgeKind, JobState, JobStatus
+from jobrunner.protocol.client import EdgeKind, JobState
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
 from tests.simulation.consensus.history import Broken

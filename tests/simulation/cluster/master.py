@@ -35,9 +35,9 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.commands import CommandEntry as LogEntry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
-from jobrunner.protocol.client import MemberInfo
 from jobrunner.protocol.locks import KeepAlive
 from jobrunner.protocol.messages import LeaderChanged
+from jobrunner.protocol.status import MemberInfo
 from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
 from jobrunner.spec.settings import Settings, WorkerSection
 from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode

@@ -12,7 +12,8 @@ from jobrunner.cli.app import make_app
 from jobrunner.errors import Denied, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.plan import decode_plan
-from jobrunner.protocol.client import ExternalLockStatus, JobState, KillJob, ListJobs, SubmitJob
+from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
+from jobrunner.protocol.status import ExternalLockStatus
 from tests.support.cli_fakes import JOB, FakeMasters, failed_attempt, invoke, masters, status_of
 
 __all__ = ["masters"]  # Fixtures.
@@ -96,7 +97,7 @@ def test_killing_finished_job_succeeds(masters: FakeMasters) -> None:
 def test_kill_of_committing_job_fails_only_if_lock_is_held(masters: FakeMasters, lock: str, says: str) -> None:
     """Otherwise the user would wait for output that never appears."""
     masters.jobs[JOB] = msgspec.structs.replace(
-        status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0)
+        status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, "")
     )
     assert says in invoke("kill", JOB)[1]
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from jobrunner.cli.connect import ClusterOptions
 from jobrunner.cli.output.display import IdleSlotsHint, UserOutput
-from jobrunner.protocol.client import JobStatus
+from jobrunner.protocol.status import JobStatus
 from tests.support.cli_fakes import invoke
 from tests.support.job_status import STATUS
 

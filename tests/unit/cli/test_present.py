@@ -9,8 +9,9 @@ import pytest
 from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
 from jobrunner.cli.output.present import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
 from jobrunner.cli.output.present import status_text as text_of
-from jobrunner.protocol.client import ConsensusInfo, JobState, JobStatus, MasterInfo
-from jobrunner.protocol.views import job_view
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo
+from jobrunner.system.clock import rfc3339
 from tests.support.cli_fakes import JOB, cluster_info, status_of
 
 
@@ -21,14 +22,14 @@ def test_cluster_status_warns_if_no_leader_could_be_elected(
 ) -> None:
     roles = ["leader", *["follower"] * (up - 1), *["down"] * (5 - up), "learner"]
     masters = [MasterInfo(n, f"m{n}", f"host:{n}", None, role, 4, 0, 0) for n, role in enumerate(roles)]
-    consensus = ConsensusInfo("paxos", 5, 2, 4, [])
+    consensus = ConsensusInfo.of("paxos", voters=5, commit=2, election=4)
     info = msgspec.structs.replace(cluster_info(), leader=leader, masters=masters, consensus=consensus)
     assert (f"only {up} masters are up, too few to elect a leader: {remedy}" in cluster_text(info)) == warns
 
 
 def test_status_json_matches_contract() -> None:
     """User scripts depend on these keys, which `run`, `wait` and `status` all print."""
-    assert json.loads(to_json(job_view(status_of(JobState.FAILED)))) == {
+    assert json.loads(to_json(status_of(JobState.FAILED))) == {
         "id": JOB,
         "name": "wordcount",
         "state": "failed",
@@ -87,12 +88,14 @@ def test_status_json_matches_contract() -> None:
         "lock": None,
         "excluded": [],
         "version": 1,
+        "cleaned_up": True,
+        "undelivered": [],
     }
 
 
 def test_running_job_has_null_end_time_and_error() -> None:
     """Consumers check these fields for null."""
-    running = job_view(status_of(JobState.RUNNING))
+    running = status_of(JobState.RUNNING)
     assert (running.finished_at, running.error) == (None, None)
     assert running.waiting_for == "a worker: none is live"
 
@@ -113,6 +116,7 @@ def test_cluster_json_matches_contract() -> None:
         "level": 1,
         "sync_ms": None,
         "missing_blobs": 0,
+        "has_backlog": False,
     }
     assert found["workers"][0] == {
         "id": 0,
@@ -156,7 +160,7 @@ def test_progress_line_fits_terminal_with_many_stages() -> None:
 def test_status_shows_wait_duration_and_blocking_jobs() -> None:
     """Users need this to decide whether to keep waiting or raise the priority."""
     waits = msgspec.structs.replace(
-        status_of(JobState.RUNNING), waiting_for="a slot of queue etl", waiting_since_ms=1_000,
+        status_of(JobState.RUNNING), waiting_for="a slot of queue etl", waiting_since=rfc3339(1_000),
         waiting_behind="words uses 12 of 12",
     )  # fmt: skip
     expected = "waiting for a slot of queue etl, for 40 s; words uses 12 of 12"

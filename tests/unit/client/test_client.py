@@ -26,8 +26,9 @@ from jobrunner.errors import (
 from jobrunner.ids import JobId, job_id_from_number
 from jobrunner.planner.build import HASH_VERSION
 from jobrunner.planner.plan import decode_plan
-from jobrunner.protocol.client import JobState, JobStatus, PutBlob, SubmitJob, SubmitWithBlobs
+from jobrunner.protocol.client import JobState, PutBlob, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.host import default_slots
+from jobrunner.protocol.status import JobStatus
 from jobrunner.shuffle.kernels.partition import HASH_VERSION as SHUFFLE_HASH_VERSION
 from jobrunner.spec.settings import LimitsSection, Settings, WorkerSection
 from tests.support.cli_fakes import JOB, FakeMasters, status_of

@@ -11,7 +11,8 @@ import pytest
 
 from jobrunner.client.cluster_connection import Calls, ClusterConnection
 from jobrunner.errors import Refused, Unavailable
-from jobrunner.protocol.client import ClusterInfo, GetCluster
+from jobrunner.protocol.client import GetCluster
+from jobrunner.protocol.status import ClusterInfo
 from jobrunner.spec.settings import LimitsSection
 from tests.support.cli_fakes import FakeMasters
 

@@ -16,7 +16,6 @@ from jobrunner.cli.app import make_app
 from jobrunner.cli.output.present import change_object, locks_text
 from jobrunner.ids import ClientId, Token
 from jobrunner.locks.lease import KEEPALIVES_PER_TTL, LeaseState
-from jobrunner.protocol.cluster import locks_view
 from jobrunner.protocol.locks import (
     Acquire,
     Compare,
@@ -369,21 +368,18 @@ def test_keepalives_list_held_locks(masters: FakeMasters, client: Client) -> Non
 
 def test_lock_listing_shows_owner_age_and_queue() -> None:
     """Operators need these to diagnose a blocked waiter."""
-    owner = LockOwner("me@here:1", ClientId(1), Token(7), False, 30_000)
+    owner = LockOwner("me@here:1", ClientId(1), Token(7), False, "1970-01-01T00:00:30.000Z", 60.0)
     infos = [
-        LockInfo("held", [owner], [owner], 3, []),
-        LockInfo("closed", [], [], 0, [owner]),
-        LockInfo("output:/o", [], [], 0, [], "j-1"),
+        LockInfo("held", "exclusive", None, [owner], 3, [owner], []),
+        LockInfo("closed", "closed", None, [], 0, [], [owner]),
+        LockInfo("output:/o", "exclusive", "j-1", [], 0, [], []),
     ]
-    found = LockList(infos, False, [], 90_000)
+    found = LockList(infos, [])
     held, closed, output = locks_text(found).splitlines()[1:]
     assert held.split() == ["held", "exclusive", "7", "60", "s", "me@here:1", "3"]
     assert closed.split()[1] == "closed"
     assert "job j-1" in output
-    shown = locks_view(found)
-    assert shown.locks[0].holders[0].age_s == 60.0
-    assert shown.locks[2].job == "j-1"
-    assert locks_text(LockList([], False, [], 0)) == "no locks"
+    assert locks_text(LockList([], [])) == "no locks"
 
 
 def kv(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch, *words: str, status: int = 0, stdin: bytes = b"") -> str:

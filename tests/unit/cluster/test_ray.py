@@ -30,7 +30,8 @@ from jobrunner.cluster.ray.placement import assign_bundles, check_section
 from jobrunner.cluster.ray.sizing import Size, fit_workers
 from jobrunner.errors import SpecError, Unavailable
 from jobrunner.ids import StageName, job_id_from_number
-from jobrunner.protocol.client import Edge, EdgeKind, JobState, JobStatus, StageStatus
+from jobrunner.protocol.client import Edge, EdgeKind, JobState
+from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
 from jobrunner.spec.load import read_settings
 from jobrunner.spec.settings import LimitsSection, RaySection, Settings
@@ -89,7 +90,7 @@ def test_only_runnable_tasks_count_as_queued() -> None:
     stages = [StageStatus(StageName("map"), TaskKind.MAP, 10, 4, 2, {}),
               StageStatus(StageName("reduce"), TaskKind.REDUCE, 50, 0, 0, {})]  # fmt: skip
     stages[1] = replace(stages[1], edges=(Edge(StageName("map"), EdgeKind.SHUFFLE),))
-    job = JobStatus(job_id_from_number(1), "wc", JobState.RUNNING, None, "/o", 0, None, stages, {}, None, False, 1)
+    job = JobStatus(job_id_from_number(1), "wc", JobState.RUNNING, None, "/o", "", None, stages, {}, None, False, 1)
     assert open_tasks(job) == 4
     edges = Edge(StageName("map"), EdgeKind.SHUFFLE), Edge(StageName("other"), EdgeKind.SHUFFLE)
     stages[1:] = StageStatus(StageName("other"), TaskKind.MAP, 7, 0, 0, {}), replace(stages[1], edges=edges)

@@ -18,7 +18,8 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.launch import own_cluster as module
 from jobrunner.launch.progress import Outcome
 from jobrunner.planner.build import BuiltJob
-from jobrunner.protocol.client import JobState, JobStatus, KillJob
+from jobrunner.protocol.client import JobState, KillJob
+from jobrunner.protocol.status import JobStatus
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request, prepare
 from tests.support import commit_fixtures

@@ -303,3 +303,20 @@ class LockMachine(RuleBasedStateMachine):
 
 LockMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 TestLockMachine = LockMachine.TestCase
+
+
+def test_listing_shows_mode_and_age(bench: LockHarness) -> None:
+    """Operators need these to diagnose a blocked waiter."""
+    names = bench.service.names
+    a, b = bench.client("a"), bench.client("b")
+    bench.lock(a, shared=True, delay=1000)
+    bench.lock(b)
+    (holder,) = names.locks["x"].holders.values()
+    (info,) = names.infos("", "", holder.since_ms + 60_000)
+    assert (info.mode, info.job, info.holders[0].age_s, info.waiters[0].token) == ("shared", None, 60.0, None)
+    bench.end(a)
+    (info,) = names.infos("", "", -1)
+    assert (info.mode, info.delayed_by[0].age_s) == ("closed", 0)
+    names.reserve("y", JOB)
+    (info,) = names.infos("y", "", 0)
+    assert (info.mode, info.job) == ("exclusive", JOB)

@@ -20,7 +20,8 @@ from jobrunner.notifications import sender
 from jobrunner.notifications.outbox import TRIES_MAX, Notification, NotificationOutbox
 from jobrunner.notifications.sender import BACKOFF_S, NotificationSender
 from jobrunner.notifications.webhook import BYTES_MAX, webhook_body
-from jobrunner.protocol.client import JobError, StageStatus
+from jobrunner.protocol.client import JobError
+from jobrunner.protocol.status import StageStatus
 from jobrunner.protocol.values import TaskKind
 from jobrunner.spec.settings import SinkSection
 from tests.support.fake_cluster import JOB

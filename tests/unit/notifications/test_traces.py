@@ -6,7 +6,8 @@ from typing import Any
 
 from jobrunner.ids import StageName, job_number, stage_span, traceparent
 from jobrunner.notifications.traces import SLOWEST, TraceBuilder
-from jobrunner.protocol.client import TaskColumns
+from jobrunner.protocol.status import Columns, TaskColumns
+from jobrunner.system.clock import rfc3339
 from tests.support.fake_cluster import JOB
 from tests.support.job_status import STATUS
 
@@ -15,7 +16,7 @@ MAP = StageName("map")
 
 def columns(offset: int, state: bytes, began: list[int], ran: list[int]) -> TaskColumns:
     numbers = [array(kind, values).tobytes() for kind, values in (("I", began), ("I", ran), ("H", [3] * len(ran)))]
-    return TaskColumns(MAP, offset, 1_000, 10_000, state, *numbers)
+    return TaskColumns(MAP, offset, 1_000, rfc3339(10_000), Columns(state, *numbers, read_kib=b"", written_kib=b""))
 
 
 def spans(builder: TraceBuilder) -> dict[str, Any]:

@@ -6,8 +6,7 @@ import msgspec
 
 from jobrunner import Job
 from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
-from jobrunner.protocol.client import PhaseTotals
-from jobrunner.protocol.tally import JobTally
+from jobrunner.protocol.tally import JobTally, PhaseTotals
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone
 from jobrunner.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, UNDECODABLE

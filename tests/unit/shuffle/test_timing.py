@@ -1,7 +1,8 @@
 """Measuring and reporting the phases of an attempt."""
 
 from jobrunner.cli.output.present import status_text
-from jobrunner.protocol.client import JobState, PhaseTotals
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.tally import PhaseTotals
 from jobrunner.shuffle.timing import Stopwatch
 from tests.support.cli_fakes import status_of
 

@@ -14,7 +14,8 @@ from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage,
 from jobrunner.errors import NotLeader
 from jobrunner.ids import Epoch, JobId, MemberId
 from jobrunner.master.state.model import NAMES_MAX, EndedTotals
-from jobrunner.protocol.client import ClusterInfo, ConsensusInfo, JobState, MasterInfo, WorkerInfo
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, WorkerInfo
 from jobrunner.spec.settings import ClusterSection, Settings, WebSection
 from jobrunner.system.clock import DurationCounts
 from jobrunner.web.access.authorization import Caller, WebRole
@@ -126,7 +127,9 @@ def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None
     workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", []), WorkerInfo(5, "d:1", 1, "d", 2, "lost", [])]
 
     async def call(message: object) -> ClusterInfo:
-        return ClusterInfo("0123456789ab", 0, 1, masters, workers, {}, ConsensusInfo("raft", 3, 2, 2, []))
+        return ClusterInfo(
+            "0123456789ab", 0, 1, masters, workers, {}, ConsensusInfo.of("raft", voters=3, commit=2, election=2)
+        )
 
     files = ("ca", "cert", "key") if tls else ("", "", "")
     cluster = ClusterSection(tls_ca=files[0], tls_cert=files[1], tls_key=files[2])

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from jobrunner.errors import Unavailable
-from jobrunner.protocol.client import HistoryEvent, JobHistory, JobState
-from jobrunner.protocol.views import Changes, GetChanges, JobChange
+from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import Changes, GetChanges, JobChange, JobHistory, JobHistoryEntry
 from jobrunner.web.api.app import EncodedResponse, ResponseCache
 from jobrunner.web.api.events import EventBatch, batch_after
 from tests.support.cli_fakes import JOB
@@ -57,13 +57,13 @@ def test_errors_are_not_cached() -> None:
 
 def test_job_history_resumes_from_last_event_id_on_any_master() -> None:
     """All masters number events identically, so the id alone identifies the position."""
-    source, history = FakeSource(), [HistoryEvent(number, 0, "assigned") for number in range(1, 6)]
+    source, history = FakeSource(), [JobHistoryEntry(number, "", "assigned") for number in range(1, 6)]
 
     async def call(message: Any) -> Any:
         if isinstance(message, GetChanges):
             return Changes(9, (JobChange(JOB, 3, JobState.RUNNING, []),))
         left = [event for event in history if event.number > message.after]
-        return JobHistory(left[:2], 0, "", more=len(left) > 2)
+        return JobHistory(JOB, "", left[:2], next=left[1].number if len(left) > 2 else None)
 
     source.call = call  # type: ignore[method-assign]
     batch = asyncio.run(batch_after(source, JOB, EventBatch([], 4, 2)))

@@ -12,8 +12,8 @@ from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
 from jobrunner.ids import JobId
-from jobrunner.protocol.client import ExternalLockStatus, JobState, KillJob
-from jobrunner.protocol.views import Changes, JobChange
+from jobrunner.protocol.client import JobState, KillJob
+from jobrunner.protocol.status import Changes, ExternalLockStatus, JobChange
 from jobrunner.web.access.authorization import Caller, WebRole
 from jobrunner.web.api.app import BUSY_MAX, App
 from jobrunner.web.api.events import events_of
@@ -119,7 +119,7 @@ def test_submit_role_can_kill_only_own_jobs() -> None:
 def test_kill_of_committing_job_is_rejected_only_if_lock_is_held() -> None:
     """The response must not be an error if the job is in fact killed."""
     for lock, status in (("held", 409), ("waiting", 200)):
-        job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, 0))
+        job = msgspec.structs.replace(status_of(JobState.COMMITTING), lock=ExternalLockStatus("", "", lock, ""))
         source = FakeSource(FakeMasters(jobs={JOB: job}))
         assert ask(f"/api/v1/jobs/{JOB}/kill", source, method="POST", role=WebRole.OPERATE)[0] == status
 

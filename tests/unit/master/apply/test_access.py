@@ -20,8 +20,9 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_infos
 from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import HostRules, JobState, JobStatus, StageSpec, SubmitJob
+from jobrunner.protocol.client import HostRules, JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
 from jobrunner.spec.plan_values import DataHost
@@ -297,7 +298,7 @@ def test_committed_job_reports_abandoned_cleanup() -> None:
     cluster.until(lambda: cluster.running("cleanup"), but=lambda start: start.kind is TaskKind.CLEANUP)
     cluster.lacks = {0: ["/out"]}
     status = cluster.to_end()
-    assert status.state is JobState.COMMITTED and "`jobrunner gc`" in status.not_promised[-1]
+    assert status.state is JobState.COMMITTED and "`jobrunner gc`" in status.warnings[-1]
 
 
 def test_avoided_worker_gets_tasks_that_no_other_worker_can_run() -> None:

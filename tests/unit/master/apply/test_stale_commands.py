@@ -28,8 +28,9 @@ from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
 from jobrunner.master.service.server import pass_failpoints
 from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
 from jobrunner.planner.plan import blob_hash
-from jobrunner.protocol.client import JobState, JobStatus, WaitJob
+from jobrunner.protocol.client import JobState, WaitJob
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
     BlockOffer,

@@ -167,8 +167,8 @@ def test_responses_larger_than_frame_are_paginated(cluster: FakeCluster) -> None
     assert rest.attempts == attempts[1:] and not rest.next
     cluster.submit(job=job_id_from_number(8), output="/other")
     jobs = job_list(cluster.state, ListJobs(), bytes_max=1)
-    assert jobs.more and [job.id for job in jobs.jobs] == [job_id_from_number(8)]
-    assert [job.id for job in job_list(cluster.state, ListJobs(after=jobs.last)).jobs] == [JOB]
+    assert jobs.next and [job.id for job in jobs.jobs] == [job_id_from_number(8)]
+    assert [job.id for job in job_list(cluster.state, ListJobs(after=jobs.next)).jobs] == [JOB]
 
 
 def test_job_list_is_filtered_on_masters(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,8 +186,8 @@ def test_job_list_is_filtered_on_masters(cluster: FakeCluster, monkeypatch: pyte
     def found(**wanted: Any) -> list[int]:
         page = job_list(cluster.state, ListJobs(**wanted))
         jobs = [*page.jobs]
-        while page.more:
-            page = job_list(cluster.state, ListJobs(after=page.last, **wanted))
+        while page.next:
+            page = job_list(cluster.state, ListJobs(after=page.next, **wanted))
             jobs += page.jobs
         return [ids.index(job.id) for job in jobs]
 

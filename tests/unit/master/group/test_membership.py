@@ -17,8 +17,8 @@ from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
 from jobrunner.master.group.peers import Roster
-from jobrunner.protocol.client import MasterInfo
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
+from jobrunner.protocol.status import MasterInfo
 from jobrunner.rpc.connection import Peer
 from jobrunner.rpc.dialing import HttpSession, new_session
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings

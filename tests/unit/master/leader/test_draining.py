@@ -31,7 +31,7 @@ def test_draining_worker_finishes_its_attempts_and_gets_no_more() -> None:
         assert not [session for session, _ in cluster.running("map") if session == first]
         for session, start in cluster.running("map"):
             cluster.finish(session, start)
-    assert draining(cluster.state, [first]) == Draining(True, 0, 2)
+    assert draining(cluster.state, [first]) == Draining(True, 0, 2, drained=False)
     assert not draining(cluster.state, [first]).drained
     cluster.run()
     assert cluster.job == JobState.COMMITTED
@@ -121,7 +121,7 @@ def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None
     copies = cluster.running("map")
     assert {start.attempt.partition: start.earlier for _, start in copies} == moving
     assert {session for session, _ in copies} == {second}
-    assert draining(cluster.state, [first]) == Draining(True, 0, 2)
+    assert draining(cluster.state, [first]) == Draining(True, 0, 2, drained=False)
     counters = dict(cluster.state.jobs[JOB].counters)
     cluster.finish_all("map")
     assert draining(cluster.state, [first]).drained

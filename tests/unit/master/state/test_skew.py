@@ -119,7 +119,7 @@ def test_skew_is_reported_but_not_split_without_rule() -> None:
     assert list(cluster.job.stages) == ["map", "reduce"]
     skew = job_status(cluster.state, cluster.job).skew
     assert skew is not None
-    assert (skew.usual_bytes, skew.partitions[0].partition, skew.partitions[0].bytes) == (400, HEAVY, 40_000)
+    assert (skew.median_bytes, skew.partitions[0].partition, skew.partitions[0].bytes) == (400, HEAVY, 40_000)
     assert skew.partitions[0].parts == 0
     assert skew.keys == [KeyWeight("'the'", 28)]
     assert job_list(cluster.state, ListJobs()).jobs[0].skew is None

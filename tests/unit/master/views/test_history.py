@@ -8,11 +8,12 @@ from jobrunner.ids import AttemptId, ClientId, TaskId, Token
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import job_history
-from jobrunner.protocol.client import GetHistory, JobHistory
+from jobrunner.protocol.client import GetHistory
 from jobrunner.protocol.locks import Forced, LockInfo, LockList, LockOwner
+from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.views import history_view
 from jobrunner.protocol.worker import Failed
+from jobrunner.system.clock import rfc3339
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
 
@@ -44,7 +45,7 @@ def test_task_history_omits_other_tasks(cluster: FakeCluster) -> None:
     start_job(cluster, maps=2, reduces=1)
     task = TaskId(JOB, MAP, 1)
     events = job_history(cluster.state, GetHistory(JOB, task)).events
-    assert {event.partition for event in events if event.stage == MAP} == {1}
+    assert {event.task for event in events} == {None, "map/1"}
     assert any(event.what == "submitted" for event in events)
 
 
@@ -78,7 +79,7 @@ def test_history_is_paginated(cluster: FakeCluster) -> None:
     start_job(cluster, maps=4, reduces=1)
     whole = job_history(cluster.state, GetHistory(JOB))
     first = job_history(cluster.state, GetHistory(JOB), bytes_max=1)
-    assert len(first.events) == 1 and first.more
+    assert len(first.events) == 1 and first.next == first.events[0].number
     rest = job_history(cluster.state, GetHistory(JOB, after=first.events[-1].number))
     assert [*first.events, *rest.events] == whole.events
 
@@ -91,9 +92,9 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
     cluster.state.jobs[JOB].add_attempt_event(failed.attempt, 5, failed.cause, cause=failed.message)
     result = of_attempt(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
     assert result.now == "ended: exception" and sessions
-    text = history_text(str(running.attempt), result)
+    text = history_text(result)
     assert "map/0/0 exception" in text and "ValueError: boo" in text
-    assert history_view("x", result).now == "ended: exception"
+    assert result.of == str(running.attempt)
     unknown = AttemptId(JOB, MAP, 0, 7)
     assert (
         "this attempt is unknown" in of_attempt(job_history(cluster.state, GetHistory(JOB, unknown.task)), unknown).now
@@ -102,11 +103,9 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
 
 def test_lock_history_includes_reason_for_forced_release() -> None:
     """The former holder must be able to see that an operator released the lock, and why."""
-    holder = LockOwner("me@here", ClientId(4), Token(9), False, 1000)
-    found = LockList(
-        [LockInfo("a/b", [holder], [], 0, [], "")], False, [Forced("a/b", "old@there", Token(7), "host is gone", 500)],
-        4000,
-    )  # fmt: skip
+    holder = LockOwner("me@here", ClientId(4), Token(9), False, rfc3339(1000), 3.0)
+    forced = Forced("a/b", "old@there", Token(7), "host is gone", rfc3339(500))
+    found = LockList([LockInfo("a/b", "exclusive", None, [holder], 0, [], [])], [forced])
     text = lock_history_text("a/b", found)
     assert "force-released from old@there (token 7): host is gone" in text
     assert "held (exclusive, token 9) by me@here, for 3.0 s" in text and "now: exclusive" in text

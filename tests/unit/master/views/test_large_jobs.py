@@ -187,15 +187,15 @@ def test_columns_include_duration_and_worker_of_each_task(state: MasterState) ->
     """The timeline is drawn from these columns alone."""
     first = task_columns(state, GetColumns(LARGE_JOB, MAPS))
     rest = task_columns(state, GetColumns(LARGE_JOB, MAPS, COLUMN_ROWS_MAX))
-    assert [len(page.state) for page in (first, rest)] == [COLUMN_ROWS_MAX, TASKS - COLUMN_ROWS_MAX]
+    assert [len(page.columns.state) for page in (first, rest)] == [COLUMN_ROWS_MAX, TASKS - COLUMN_ROWS_MAX]
     assert first.tasks == TASKS
-    assert array("I", rest.began_ms)[0] == COLUMN_ROWS_MAX
-    assert {len(getattr(first, name)) for name in ("began_ms", "ran_ms", "read_kib", "written_kib")} == {
+    assert array("I", rest.columns.began_ms)[0] == COLUMN_ROWS_MAX
+    assert {len(getattr(first.columns, name)) for name in ("began_ms", "ran_ms", "read_kib", "written_kib")} == {
         4 * COLUMN_ROWS_MAX
     }
-    assert len(first.worker) == 2 * COLUMN_ROWS_MAX
+    assert len(first.columns.worker) == 2 * COLUMN_ROWS_MAX
     assert len(msgspec.msgpack.encode(first)) < Settings().limits.frame_bytes_max
-    assert task_columns(state, GetColumns(LARGE_JOB, MAPS, 10 * TASKS)).state == b""
+    assert task_columns(state, GetColumns(LARGE_JOB, MAPS, 10 * TASKS)).columns.state == b""
     with pytest.raises(Refused, match="allowed: map, reduce"):
         task_columns(state, GetColumns(LARGE_JOB, StageName("x")))
 

@@ -14,9 +14,10 @@ from jobrunner.master.views.jobs import cluster_events, job_status, time_left, w
 from jobrunner.master.views.tasks import attempt_list, task_columns
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, OutputTotals
 from jobrunner.protocol.cluster import MasterList, MasterMember
+from jobrunner.protocol.status import Quartiles
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
 from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
-from jobrunner.system.clock import DurationCounts
+from jobrunner.system.clock import DurationCounts, rfc3339
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
 
 
@@ -31,14 +32,15 @@ def test_columns_record_task_timing_worker_and_bytes_read(cluster: FakeCluster) 
     cluster.wall_ms = 6_000
     done = MapDone(first.attempt, first.token, 10, 1, 5_000, {}, ran_ms=3_000, read_bytes=1 << 20)
     cluster.report(session, done)
-    columns = task_columns(cluster.state, GetColumns(JOB, MAP))
-    assert (columns.tasks, columns.submitted_ms, list(columns.state)) == (2, 1_000, [2, 1])
+    page = task_columns(cluster.state, GetColumns(JOB, MAP))
+    columns = page.columns
+    assert (page.tasks, page.began_at, list(columns.state)) == (2, rfc3339(1_000), [2, 1])
     assert (numbers(columns.began_ms), numbers(columns.ran_ms)) == ([2_000, 0], [3_000, 0])
     assert (numbers(columns.worker, 2), numbers(columns.read_kib)) == ([0, 0], [1_024, 0])
     assert numbers(columns.written_kib) == [5, 0]
     (info,) = attempt_list(cluster.state, GetAttempts(JOB, first.attempt.task), bytes_max=1_000).attempts
     assert (info.began_ms, info.ended_ms, info.worker_id) == (3_000, 6_000, 0)
-    assert job_status(cluster.state, cluster.state.jobs[JOB]).stages[0].run_times[12] == 1
+    assert job_status(cluster.state, cluster.state.jobs[JOB]).stages[0].run_s == Quartiles(4.096, 4.096, 4.096)
     assert encode_state(decode_state(encode_state(cluster.state))) == encode_state(cluster.state)
     cluster.finish(session, second)
 
@@ -48,7 +50,7 @@ def test_attempt_start_time_is_not_before_assignment(cluster: FakeCluster) -> No
     start_job(cluster, workers=1, maps=1, reduces=1)
     ((session, start),) = cluster.running("map")
     cluster.report(session, MapDone(start.attempt, start.token, 10, 1, 1, {}, ran_ms=1 << 40))
-    columns = task_columns(cluster.state, GetColumns(JOB, MAP))
+    columns = task_columns(cluster.state, GetColumns(JOB, MAP)).columns
     assert (numbers(columns.began_ms), numbers(columns.ran_ms)) == ([0], [(1 << 32) - 1])
 
 
@@ -139,9 +141,9 @@ def test_event_log_records_worker_joins_and_losses_with_cause(cluster: FakeClust
     cluster.propose(EndSession(session, "no heartbeat for 5 s"))
     found = cluster_events(cluster.state, GetClusterEvents())
     assert [(event.who, event.what, event.cause) for event in found.events] == [
-        ("worker 0 (w0)", "joined", ""),
+        ("worker 0 (w0)", "joined", None),
         ("worker 0 (w0)", "draining", "new kernel"),
-        ("worker 0 (w0)", "resumed", ""),
+        ("worker 0 (w0)", "resumed", None),
         ("worker 0 (w0)", "lost", "no heartbeat for 5 s"),
     ]
     assert [event.number for event in cluster_events(cluster.state, GetClusterEvents(after=3)).events] == [4]

@@ -9,9 +9,10 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.tasks import COMMIT_KINDS
 from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import NO_QUORUM, WaitReason, wait_reason, without_quorum
-from jobrunner.protocol.client import JobAhead
+from jobrunner.protocol.status import JobAhead
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import CommitTaskDone, Failed
+from jobrunner.system.clock import rfc3339
 from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
 from tests.support.shared_cluster import SharedCluster
 
@@ -66,7 +67,8 @@ def test_reason_names_job_that_holds_slots(cluster: FakeCluster) -> None:  # noq
     assert reason(cluster, OTHER) == WaitReason("a slot", 1000, "wc uses 2 of 2", (JobAhead(JOB, "wc", 2),))
     assert reason(cluster).text == "map: 0 of 4 done, 2 running, 2 waiting for a slot; reduce: waiting for map"
     status = job_status(cluster.state, cluster.state.jobs[OTHER])
-    assert (status.waiting_for, status.waiting_since_ms, status.waiting_behind) == ("a slot", 1000, "wc uses 2 of 2")
+    assert (status.waiting_for, status.waiting_behind) == ("a slot", "wc uses 2 of 2")
+    assert status.waiting_since == rfc3339(1000)
 
 
 @pytest.mark.parametrize("event", ["publish", "retract"])

@@ -1,0 +1,528 @@
+"""The public status of jobs and clusters. The masters return these structs, and clients hand them to their callers.
+
+    replicated state ──► master/views ──► JobStatus, ClusterInfo ... ──┬─► Python
+                                                                       ├─► public_form ──► `--json`, REST, webhooks
+                                                                       └─► cli/output ──► text
+
+Field names and meanings are a contract: add fields, never change them. The OpenAPI document is generated from these
+structs, so their docstrings are user documentation. The status of locks is in locks.py.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from jobrunner.ids import JobId, StageName
+from jobrunner.protocol.client import Edge, JobError, JobState, OutputTotals, StageSpec, SubmitJob
+from jobrunner.protocol.tally import JobNotes, JobTally, PhaseTotals
+from jobrunner.protocol.values import (
+    DEFAULT_QUEUE,
+    Message,
+    Priority,
+    ResourceRequest,
+    TaskKind,
+    Time,
+    Value,
+    WorkerLoad,
+)
+from jobrunner.system.clock import rfc3339
+
+
+def public_form(value: object) -> object:
+    """Prepare a value for encoding as JSON: a message becomes a dict, without the tag that it has on the wire."""
+    if isinstance(value, Message):
+        return public_fields(value)
+    if isinstance(value, list) and value and isinstance(value[0], Message):
+        return [public_form(item) for item in value]
+    return value
+
+
+def public_fields(message: Message) -> dict[str, object]:
+    """Return the `public_form` of a message."""
+    values = map(public_form, msgspec.structs.astuple(message))
+    return dict(zip(message.__struct_encode_fields__, values, strict=True))
+
+
+# --- stages ----------------------------------------------------------------------------------------------------------
+
+
+class Quartiles(Value, frozen=True):
+    """Upper bounds on the quartiles of successful attempts' durations, in seconds."""
+
+    p25: float
+    p50: float
+    p75: float
+
+
+class StageStatus(Value, frozen=True):
+    """All map tasks, or all reduce tasks, of one step of a job.
+
+    `attempts` counts attempts: "started", "failed", "lost" (with their worker), "superseded" (another attempt of the
+    task finished first), and each end cause. `run_s` is null until an attempt has succeeded.
+
+    `edges` lists the stages that this one reads, and `output` names the output that it writes. `reused` counts the
+    finished tasks whose output comes from an earlier run, and `reruns` those that ran again, by reason.
+
+    `label` names the user's functions in the stage. `rows` and `bytes` total what its finished tasks have written,
+    after combining, and `input_rows` and `input_bytes` what they have read of the job's input. All five are null in job
+    lists.
+    """
+
+    name: StageName
+    kind: TaskKind
+    tasks: int
+    done: int
+    running: int
+    attempts: dict[str, int]
+    run_s: Quartiles | None = None
+    edges: tuple[Edge, ...] = ()
+    output: str | None = None
+    reused: int = 0
+    reruns: dict[str, int] = msgspec.field(default_factory=dict)
+    label: str | None = None
+    rows: int | None = None
+    bytes: int | None = None
+    input_rows: int | None = None
+    input_bytes: int | None = None
+
+    def describe_totals(self) -> str:
+        """Describe what the finished tasks have read of the job's input, and what they have written."""
+        written = f"wrote {_describe_size(self.rows, self.bytes)}"
+        if self.input_rows:
+            return f"read {_describe_size(self.input_rows, self.input_bytes)}; {written}"
+        return written
+
+
+def _describe_size(rows: int | None, size: int | None) -> str:
+    if rows == 1:
+        return f"1 row, {size} bytes"
+    return f"{rows} rows, {size} bytes"
+
+
+def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, done: int) -> StageStatus:
+    """Return the status of a stage without what only the masters know, which is everything about attempts."""
+    totals = tally.of_stage(spec.name)
+    return StageStatus(
+        name=spec.name,
+        kind=spec.kind,
+        tasks=spec.tasks,
+        done=done,
+        running=0,
+        attempts={"started": 0, "failed": 0, "lost": 0, "superseded": 0},
+        edges=spec.edges,
+        output=spec.output if spec.final else None,
+        reused=totals.reused,
+        reruns=dict(sorted(totals.reruns.items())),
+        label=submit.labels.get(spec.name) or None,
+        rows=totals.rows,
+        bytes=totals.bytes,
+        input_rows=totals.input_rows,
+        input_bytes=totals.input_bytes,
+    )
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+
+class ShownPartition(Value, frozen=True):
+    """One of the largest partitions. `parts` is the number of merge tasks that it is split into, or 0."""
+
+    partition: int
+    bytes: int
+    rows: int
+    parts: int
+
+
+class HeavyKey(Value, frozen=True):
+    """A very frequent key. `rows` is approximate."""
+
+    key: str
+    rows: int
+
+
+class JobSkew(Value, frozen=True):
+    """The largest partitions and keys, in descending order.
+
+    Sizes are lower bounds, because attempts do not report their small partitions.
+    """
+
+    median_bytes: int
+    partitions: list[ShownPartition]
+    keys: list[HeavyKey]
+
+
+class TaskResources(Value, frozen=True):
+    """The resources requested for each task. Null means the default share of one slot."""
+
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    gpus: int = 0
+
+    def __str__(self) -> str:
+        milli_cpus = round((self.cpus or 0) * 1000)
+        return str(ResourceRequest(milli_cpus=milli_cpus, memory_bytes=self.memory_bytes or 0, gpus=self.gpus))
+
+
+class ExternalLockStatus(Value, frozen=True):
+    """A job's lock in ZooKeeper, etcd or Consul, which excludes cooperating tools from its output.
+
+    `name` has the form that the lock service's own tools accept, and `service` is its URL. `state` is "waiting", "held"
+    or "in doubt". `since` is when the job acquired the lock, or when it started waiting for it.
+    """
+
+    name: str
+    service: str
+    state: str
+    since: Time
+
+
+class JobAhead(Value, frozen=True):
+    """A job that occupies slots another job is waiting for."""
+
+    id: JobId
+    name: str
+    slots: int
+
+
+class ExcludedWorker(Value, frozen=True):
+    """A worker that is excluded from some of a job's tasks because it cannot access `path`.
+
+    `path` is null if the cause is a network failure between workers.
+    """
+
+    worker: int
+    host: str
+    address: str
+    path: str | None
+    reason: str
+
+    def __str__(self) -> str:
+        if self.path is None:
+            problem = self.reason
+        else:
+            problem = f"cannot access {self.path}: {self.reason}"
+        return f"worker {self.worker} on {self.host} ({self.address}) {problem}"
+
+
+class JobStatus(Message, frozen=True):
+    """A job. `version` increases with every change. In lists, `skew` is null and `excluded` is empty.
+
+    `waiting_for` is null once the job has ended, and `waiting_since` while it makes progress. `waiting_behind` names
+    the holder of what it waits for, and `ahead` lists up to three jobs that occupy the slots that it waits for.
+    `left_s` is the estimated range of remaining seconds, or null if unknown.
+
+    `phases` is keyed by task kind, then by phase. `sources` lists the first inputs. `lock` is null without an external
+    lock. `excluded` lists workers that cannot run some of its tasks. `warnings` lists guarantees that the output store
+    lacks, and cleanup that could not be done. `cleaned_up` is true once all its temporary files are deleted.
+    `undelivered` lists the sinks that have yet to receive a notification about it.
+    """
+
+    id: JobId
+    name: str
+    state: JobState
+    waiting_for: str | None
+    output: str
+    submitted_at: Time
+    finished_at: Time | None
+    stages: list[StageStatus]
+    counters: dict[str, int]
+    error: JobError | None
+    cleaned_up: bool
+    version: int
+    waiting_since: Time | None = None
+    waiting_behind: str | None = None
+    ahead: tuple[JobAhead, ...] = ()
+    left_s: tuple[float, float] | None = None
+    warnings: tuple[str, ...] = ()
+    notes: JobNotes = msgspec.field(default_factory=JobNotes)
+    phases: dict[str, dict[str, PhaseTotals]] = msgspec.field(default_factory=dict)
+    skew: JobSkew | None = None
+    user: str = ""
+    command: str = ""
+    params: dict[str, str] = msgspec.field(default_factory=dict)
+    queue: str = DEFAULT_QUEUE
+    priority: Priority = Priority.NORMAL
+    slots_max: int | None = None
+    resources: TaskResources = TaskResources()
+    sources: tuple[str, ...] = ()
+    written: OutputTotals = OutputTotals()
+    lock: ExternalLockStatus | None = None
+    excluded: tuple[ExcludedWorker, ...] = ()
+    undelivered: tuple[str, ...] = ()
+
+    @property
+    def commit_lacks_lock(self) -> bool:
+        """Return whether the job is committing without holding its lock. Such a job can still be killed."""
+        return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
+
+
+def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages: Sequence[StageStatus]) -> JobStatus:
+    """Return the part of a job's status that follows from its submission and from its finished tasks.
+
+    The masters, or an inline run, then replace the fields that only they know.
+    """
+    request = submit.resources
+    resources = TaskResources(
+        cpus=request.milli_cpus / 1000 or None, memory_bytes=request.memory_bytes or None, gpus=request.gpus
+    )
+    return JobStatus(
+        id=submit.job,
+        name=submit.name,
+        state=state,
+        waiting_for=None,
+        output=submit.output,
+        submitted_at=rfc3339(submit.submitted_ms),
+        finished_at=None,
+        stages=list(stages),
+        counters=tally.sorted_counters(),
+        error=None,
+        cleaned_up=False,
+        version=0,
+        warnings=submit.not_promised,
+        notes=tally.sorted_notes(),
+        phases=tally.phases({stage.name: stage.kind for stage in stages}),
+        user=submit.user,
+        command=submit.command,
+        params=submit.params,
+        queue=submit.queue,
+        priority=submit.priority,
+        slots_max=submit.slots_max or None,
+        resources=resources,
+        sources=submit.sources,
+    )
+
+
+_LIMIT_NOTE = "limited to the first "
+
+
+def limit_note(limit: int) -> str:
+    """Return the warning in the status of a trial, which has the option `limit`."""
+    return f"{_LIMIT_NOTE}{limit} record{'s' * (limit != 1)} of each source"
+
+
+def limit_note_of(status: JobStatus) -> str:
+    """Return the warning of a trial, or "" for a full run."""
+    return next((note for note in status.warnings if note.startswith(_LIMIT_NOTE)), "")
+
+
+class JobList(Message, frozen=True):
+    """Jobs, newest first. `next` is the value of `after` for the next page, or null at the end."""
+
+    jobs: list[JobStatus]  # May be empty even if more pages follow.
+    next: JobId | None = None
+
+
+# --- tasks and events ------------------------------------------------------------------------------------------------
+
+
+class Columns(Value, frozen=True):
+    """Little-endian columns of equal length, in JSON as base64. `state` is u8, `worker` u16, and all others u32.
+
+    state: 0 open, 1 running, 2 done. began_ms: relative to the response's `began_at`. worker: the worker's id. Values
+    saturate on overflow. They are 0 until the task is done, except that a running task has `began_ms` and `worker`.
+    """
+
+    state: bytes
+    began_ms: bytes
+    ran_ms: bytes
+    worker: bytes
+    read_kib: bytes
+    written_kib: bytes
+
+
+class TaskColumns(Message, frozen=True):
+    """Per-task statistics of a stage, starting at task `from`. `tasks` is the stage's total task count.
+
+    Trailing tasks that have not started may be omitted. To page, request again from the first missing task until the
+    response is empty.
+    """
+
+    stage: StageName
+    offset: int = msgspec.field(name="from")
+    tasks: int
+    began_at: Time  # When the job was submitted, on the masters' clock.
+    columns: Columns
+
+
+class JobHistoryEntry(Value, frozen=True):
+    """A job or task event. `number` increases within the job. `task` is STAGE/TASK, and `attempt` the attempt number.
+
+    `what` is submitted, running, assigned, done, reopened, committed, worker lost, or the cause of an attempt's end.
+    """
+
+    number: int
+    at: Time
+    what: str
+    task: str | None = None
+    attempt: int | None = None
+    worker: str | None = None
+    cause: str | None = None
+
+
+class JobHistory(Message, frozen=True):
+    """The event history of a job or task, in order. `now` is its current activity or wait reason.
+
+    `dropped` counts events evicted from the middle. `next` is the value of `after` for the next page, or null at the
+    end.
+    """
+
+    of: str
+    now: str
+    events: list[JobHistoryEntry]
+    dropped: int = 0
+    next: int | None = None
+
+
+class ClusterHistoryEntry(Value, frozen=True):
+    """A worker or master event. `number` increases within the cluster."""
+
+    number: int
+    at: Time
+    who: str
+    what: str
+    cause: str | None
+
+
+class ClusterHistory(Message, frozen=True):
+    """Worker and master events, in order. `dropped` counts older events that were evicted.
+
+    `next` is the value of `after` for the next page, or null at the end.
+    """
+
+    events: list[ClusterHistoryEntry]
+    dropped: int = 0
+    next: int | None = None
+
+
+# --- clusters --------------------------------------------------------------------------------------------------------
+
+
+class MasterInfo(Value, frozen=True):
+    """A master. `role` is leader, follower, candidate, learner or down.
+
+    `level` is the newest log format that it supports. `sync_ms` is the 99th percentile of its disk sync latency.
+    `missing_blobs` counts the files of active jobs' shipped data that it has yet to copy from other masters.
+    `has_backlog` is true until it has caught up for the first time since it started.
+    """
+
+    id: int
+    member: str
+    address: str
+    pid: int | None
+    role: str
+    epoch: int
+    commit_index: int
+    applied_index: int
+    level: int = 1
+    sync_ms: float | None = None
+    missing_blobs: int = 0
+    has_backlog: bool = False
+
+
+class MemberInfo(Message, frozen=True):
+    """The response to GetMember."""
+
+    info: MasterInfo
+
+
+class WorkerInfo(Value, frozen=True):
+    """A worker. `state` is live, suspect, lost, draining or avoided, and `reason` explains it.
+
+    `running` lists attempt ids. `needed` counts map outputs on a draining worker that are still needed. `load` is known
+    only to the leader, and only after a few heartbeats.
+    """
+
+    id: int
+    address: str
+    pid: int
+    host: str
+    slots: int
+    state: str
+    running: list[str]
+    needed: int = 0
+    reason: str = ""
+    load: WorkerLoad | None = None
+
+
+class ConsensusInfo(Value, frozen=True):
+    """The masters' consensus protocol (raft or paxos), its quorums among the voters, and the failures they survive.
+
+    Writes continue if `follower_failures_max` masters other than the leader fail. A new leader is elected if any
+    `failures_max` masters fail. No acknowledged write is lost with `lost_disks_max` lost disks.
+    """
+
+    protocol: str
+    voters: int
+    commit_quorum: int
+    election_quorum: int
+    preferred_leaders: list[int]
+    failures_max: int
+    follower_failures_max: int
+    lost_disks_max: int
+
+    @classmethod
+    def of(
+        cls, protocol: str, *, voters: int, commit: int, election: int, preferred_leaders: Sequence[int] = ()
+    ) -> "ConsensusInfo":
+        """Derive the failures that a group survives from its two quorums."""
+        return cls(
+            protocol=protocol,
+            voters=voters,
+            commit_quorum=commit,
+            election_quorum=election,
+            preferred_leaders=list(preferred_leaders),
+            failures_max=max(0, voters - election),
+            follower_failures_max=max(0, voters - commit),
+            lost_disks_max=commit - 1,
+        )
+
+
+class ClusterInfo(Message, frozen=True):
+    """The cluster. `leader` is the leader's master id, or null. `jobs` counts jobs by state."""
+
+    cluster_id: str
+    leader: int | None
+    epoch: int
+    masters: list[MasterInfo]
+    workers: list[WorkerInfo]
+    jobs: dict[str, int]
+    consensus: ConsensusInfo
+
+
+# --- change feed -----------------------------------------------------------------------------------------------------
+
+
+class GetChanges(Message, frozen=True):
+    """Request the changes after log index `after`. Any master responds immediately; indexes agree across masters."""
+
+    after: int
+    stale: bool = True
+
+
+class StageChange(Value, frozen=True, array_like=True):
+    name: StageName
+    tasks: int
+    done: int
+    running: int
+    failed: int
+
+
+class JobChange(Value, frozen=True):
+    id: JobId
+    version: int
+    state: JobState
+    stages: list[StageChange]
+
+
+class Changes(Message, frozen=True):
+    """The changes up to log index `index`. If `reset` is set they are incomplete, and the client must reload."""
+
+    index: int
+    jobs: tuple[JobChange, ...] = ()
+    cluster: bool = False  # A worker joined or left, or the leader changed.
+    reset: bool = False
+
+
+StatusMessage = (
+    JobStatus | JobList | TaskColumns | JobHistory | ClusterHistory | MemberInfo | ClusterInfo | GetChanges | Changes
+)
