@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -76,7 +76,7 @@ class Dataset(Generic[T]):
         """Render a preview for a notebook. It is computed in this process, from the first records of each source."""
         return results.preview_html(self.limit(results.PREVIEW_ROWS)._node)
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
 
     # --- fused into one task -----------------------------------------------------------------------------------------
@@ -211,27 +211,32 @@ class Dataset(Generic[T]):
                    for a side that your own function computes; without them, the job then warns.
         """
         _check_dataset("join", other)
-        left, right = (parse_key("join", key) for key in (on, on if right_on is None else right_on))
+        left = parse_key("join", on)
+        right = left
+        if right_on is not None:
+            right = parse_key("join", right_on)
         if left.fields and right.fields and len(left.fields) != len(right.fields):
             raise SpecError(f"join: found on={left} and right_on={right}, allowed: the same number of fields")
-        if how not in ("inner", "left", "outer"):
-            raise SpecError(
-                f"join: found how={how!r}, allowed: 'inner', 'left' or 'outer'; for 'right', swap the sides"
-            )
-        if not isinstance(broadcast, bool | None):
-            raise SpecError(f"join: found broadcast={broadcast!r}, allowed: True, False or None")
-        if suffix is not None and not (isinstance(suffix, str) and suffix):
-            raise SpecError(f"join: found suffix={suffix!r}, allowed: text such as '_right', or None")
-        call = called("join", f"on={left}" + (f", right_on={right}" if right != left else "") + f", how={how!r}")
+        _check_join_options(how=how, broadcast=broadcast, suffix=suffix)
+        keys = f"on={left}"
+        if right != left:
+            keys += f", right_on={right}"
+        call = called("join", f"{keys}, how={how!r}")
         if left.function is None and right.function is None:  # "id" matches ["id"].
-            left, right = (replace(key, is_tuple=len(key.fields) > 1) for key in (left, right))
-        left = replace(left, method="join, left side")
-        right = replace(right, method="join, right side")
+            left = replace(left, is_tuple=len(left.fields) > 1)
+            right = replace(right, is_tuple=len(right.fields) > 1)
+        spec = JoinSpec(
+            left=replace(left, method="join, left side"),
+            right=replace(right, method="join, right side"),
+            how=how,
+            suffix=suffix,
+            left_fields=_field_names("left_fields", left_fields),
+            right_fields=_field_names("right_fields", right_fields),
+        )
         inputs = [self._node, other._node]
         if broadcast and suffix and how != "outer":
             inputs.append(Narrow(call, (self._node,), Summarize()))
-        fields = _field_names("left_fields", left_fields), _field_names("right_fields", right_fields)
-        return Dataset(Joined(call, tuple(inputs), JoinSpec(left, right, how, suffix, *fields), broadcast))
+        return Dataset(Joined(call, tuple(inputs), spec, broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None) -> "Dataset[T]":
         """Keep the first record for each key, or by default one of each set of equal records."""
@@ -396,12 +401,11 @@ class GroupedDataset(Generic[T]):
             if name in key_names:
                 raise SpecError(f"aggregate: found the name {name!r}, which the key has too, allowed: another name")
         aggregation = Aggregation.of(reducers)
-        call = called("aggregate", ", ".join([f"by {self._key}", *(f"{name}={one}" for name, one in reducers.items())]))
+        arguments = [f"by {self._key}", *(f"{name}={reducer}" for name, reducer in reducers.items())]
+        call = called("aggregate", ", ".join(arguments))
         before = Project(self._key, aggregation.input_key)
         after = FinishAggregation(aggregation, key_names, self._key.is_tuple)
-        sees_order = not all(
-            isinstance(one, Count | Sum | Mean | Distinct) or getattr(one, "field", None) for one in reducers.values()
-        )
+        sees_order = any(map(_sees_order, reducers.values()))
         return Dataset(
             Shuffle(
                 call=call, inputs=(self._node,), before=before, after=after, combine=aggregation, sees_order=sees_order
@@ -428,13 +432,31 @@ class GroupedDataset(Generic[T]):
         """
         _check_function(MapGroups, fn)
         is_sorted = sort_by is not None
-        before = ByKeyThenOrder(self._key, parse_key("map_groups", sort_by)) if is_sorted else ByKey(self._key)
+        before: ByKey | ByKeyThenOrder = ByKey(self._key)
+        if is_sorted:
+            before = ByKeyThenOrder(self._key, parse_key("map_groups", sort_by))
         call = called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         return Dataset(Shuffle(call, (self._node,), before, MapGroups(fn, is_sorted=is_sorted), sort_values=is_sorted))
 
 
+def _sees_order(reducer: BuiltinReducer | Collect) -> bool:
+    """Return whether the result may depend on the order of the records, apart from rounding and equal values."""
+    if isinstance(reducer, Count | Sum | Mean | Distinct):
+        return False
+    return not getattr(reducer, "field", None)
+
+
 def _whole_record(method: str) -> Key:
     return Key(method, (None,))
+
+
+def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
+    if how not in ("inner", "left", "outer"):
+        raise SpecError(f"join: found how={how!r}, allowed: 'inner', 'left' or 'outer'; for 'right', swap the sides")
+    if not isinstance(broadcast, bool | None):
+        raise SpecError(f"join: found broadcast={broadcast!r}, allowed: True, False or None")
+    if suffix is not None and not (isinstance(suffix, str) and suffix):
+        raise SpecError(f"join: found suffix={suffix!r}, allowed: text such as '_right', or None")
 
 
 def _field_names(option: str, names: object) -> tuple[str, ...] | None:
@@ -445,7 +467,7 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
     raise SpecError(f"join: found {option}={names!r:.200}, allowed: a list of field names, or None")
 
 
-def _check_function(kind: type[Apply], fn: Any) -> None:
+def _check_function(kind: type[Apply], fn: object) -> None:
     method = kind.method
     note_variables(fn)
     if not callable(fn) or isinstance(fn, BuiltinReducer):
@@ -454,7 +476,13 @@ def _check_function(kind: type[Apply], fn: Any) -> None:
         raise SpecError(
             f"{method}: found a @batch or @whole_split function, allowed: one of a record; use map_batches()"
         )
-    call = fn if inspect.isroutine(fn) else (fn if isinstance(fn, type) else type(fn)).__call__
+    call: object
+    if inspect.isroutine(fn):
+        call = fn
+    elif isinstance(fn, type):
+        call = fn.__call__
+    else:
+        call = type(fn).__call__
     if kind in (Map, Filter) and (inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)):
         raise SpecError(
             f"{method}: found {short_name(fn)}, which yields, allowed: a function that returns; use flat_map()"

@@ -8,10 +8,10 @@ import csv
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 from jobrunner.api.job import Input
 from jobrunner.dataset.grouping import ByOrder, ByValue, FinishAggregation
+from jobrunner.dataset.joins import JoinSpec
 from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Filter
 from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
@@ -32,7 +32,8 @@ from jobrunner.storage.partition_columns import file_columns
 from jobrunner.storage.urls import compression_of, is_local, local_path
 from jobrunner.submission.pipes import pipe_name
 
-BROADCAST_BYTES_MAX, BROADCAST_RECORDS_MAX = 10 << 20, 200_000  # A larger side is broadcast only on request.
+BROADCAST_BYTES_MAX = 10 << 20  # A side that exceeds either limit is broadcast only on request.
+BROADCAST_RECORDS_MAX = 200_000
 _HEAD_BYTES = 1 << 16
 
 
@@ -50,11 +51,11 @@ def local_files(source: Input | Source) -> Sequence[InputFile]:
 
 def _is_selection(node: Node) -> bool:
     """Return whether a node has some of the records of its input, in any order."""
-    return (
-        isinstance(node, Limit)
-        or (isinstance(node, Narrow) and isinstance(node.operator, Filter))
-        or (isinstance(node, Shuffle) and isinstance(node.before, ByValue | ByOrder))
-    )
+    if isinstance(node, Narrow):
+        return isinstance(node.operator, Filter)
+    if isinstance(node, Shuffle):
+        return isinstance(node.before, ByValue | ByOrder)
+    return isinstance(node, Limit)
 
 
 def is_small(node: Node) -> bool:
@@ -64,29 +65,33 @@ def is_small(node: Node) -> bool:
     """
     while _is_selection(node):
         node = node.inputs[0]
-    if isinstance(node, Read) and isinstance(node.source.format, LineFormat):
-        files = local_files(node.source)
-    else:
-        files = ()
-    size = sum(file.bytes for file in files)
-    if not files or size > BROADCAST_BYTES_MAX or any(file.bytes < 0 or compression_of(file.url) for file in files):
+    if not isinstance(node, Read) or not isinstance(node.source.format, LineFormat):
         return False
+    files = local_files(node.source)
+    if not files or any(file.bytes < 0 or compression_of(file.url) for file in files):
+        return False
+    size = sum(file.bytes for file in files)
+    if size > BROADCAST_BYTES_MAX:
+        return False
+    largest = max(files, key=lambda file: file.bytes)
     try:
-        head = read_head(max(files, key=lambda file: file.bytes).url, _HEAD_BYTES)
+        head = read_head(largest.url, _HEAD_BYTES)
     except OSError:
         return False
-    return size * max(head.count(b"\n"), head.count(b"\r")) <= BROADCAST_RECORDS_MAX * len(head)
+    head_lines = max(head.count(b"\n"), head.count(b"\r"))
+    return size * head_lines <= BROADCAST_RECORDS_MAX * len(head)
 
 
-def expected_fields(root: Node) -> tuple[Any, ...] | None:
+def expected_fields(root: Node) -> tuple[object, ...] | None:
     """Return the field names that a join assumes if the node turns out to have no records, or None if unknown."""
-    fields: dict[Node, tuple[Any, ...]] = {}
+    fields: dict[Node, tuple[object, ...]] = {}
     for node in topological(root):
-        fields[node] = tuple(dict.fromkeys(_fields_of(node, [fields[source] for source in node.inputs])))
+        names = _fields_of(node, [fields[source] for source in node.inputs])
+        fields[node] = tuple(dict.fromkeys(names))
     return fields[root] or None
 
 
-def _fields_of(node: Node, inputs: list[tuple[Any, ...]]) -> Sequence[Any]:
+def _fields_of(node: Node, inputs: list[tuple[object, ...]]) -> Sequence[object]:
     """Return the field names of a node, given those of its inputs. They are empty if unknown."""
     if _is_selection(node):
         return inputs[0]
@@ -95,13 +100,7 @@ def _fields_of(node: Node, inputs: list[tuple[Any, ...]]) -> Sequence[Any]:
             return ()
         return (*inputs[0], *inputs[1])
     if isinstance(node, Joined):
-        spec = node.spec
-        left = spec.left_fields or inputs[0]
-        right = spec.right_fields or inputs[1]
-        added = (f"{name}{spec.suffix or ''}" if name in left else name for name in right if name not in spec.shared)
-        if left and right:
-            return (*left, *added)
-        return ()
+        return _joined_fields(node.spec, left=inputs[0], right=inputs[1])
     if isinstance(node, Shuffle) and isinstance(node.after, FinishAggregation):
         return *node.after.key_names, *node.after.aggregation.names
     if not isinstance(node, Read):
@@ -111,10 +110,27 @@ def _fields_of(node: Node, inputs: list[tuple[Any, ...]]) -> Sequence[Any]:
         if not format.items:
             return ()
         return tuple(as_row(format.items[0]) or ())
-    for file in (file for file in local_files(node.source) if file.bytes > 0 and not compression_of(file.url)):
+    for file in local_files(node.source):
+        if file.bytes <= 0 or compression_of(file.url):
+            continue
         with suppress(OSError, ValueError, LookupError, csv.Error):  # Arrow's errors are ValueErrors.
             return _first_fields(format, file)
     return ()
+
+
+def _joined_fields(spec: JoinSpec, *, left: tuple[object, ...], right: tuple[object, ...]) -> Sequence[object]:
+    left = spec.left_fields or left
+    right = spec.right_fields or right
+    if not left or not right:
+        return ()
+    names = list(left)
+    for name in right:
+        if name in spec.shared:
+            continue
+        if name in left:
+            name = f"{name}{spec.suffix or ''}"
+        names.append(name)
+    return names
 
 
 def _first_fields(format: object, file: InputFile) -> Sequence[str]:
@@ -122,11 +138,16 @@ def _first_fields(format: object, file: InputFile) -> Sequence[str]:
         return format.columns or (*pq.read_schema(local_path(file.url)).names, *file_columns(file))
     if not isinstance(format, Csv | JsonLines):
         return ()
-    line = read_head(file.url, _HEAD_BYTES).splitlines()[0].decode(format.encoding or "utf-8-sig")
+    head = read_head(file.url, _HEAD_BYTES)
+    line = head.splitlines()[0].decode(format.encoding or "utf-8-sig")
     if isinstance(format, JsonLines):
-        if not isinstance(row := json.loads(line), dict):
+        row = json.loads(line)
+        if not isinstance(row, dict):
             return ()
         return (*file_columns(file), *row)
     header = next(csv.reader([line], delimiter=format.delimiter, quotechar=format.quote or None), [])
-    names = format.columns or (header if format.has_header else [f"f{number}" for number in range(len(header))])
-    return *names, *file_columns(file)
+    if format.columns:
+        return *format.columns, *file_columns(file)
+    if not format.has_header:
+        header = [f"f{number}" for number in range(len(header))]
+    return *header, *file_columns(file)

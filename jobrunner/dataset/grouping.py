@@ -11,16 +11,19 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, islice
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from jobrunner.dataset.keys import Key, KeyReader, as_row, frozen, sort_encoder
-from jobrunner.dataset.operators import Apply, Operator, positions, records_of
+from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of
 from jobrunner.errors import Fatal
 from jobrunner.formats.lazy import object_reuse
 from jobrunner.functions.context import task
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, FieldReducer, Mean, Sum
+
+if TYPE_CHECKING:
+    import sqlite3
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once in a reduce task.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
@@ -33,12 +36,12 @@ class Keyed(Operator, frozen=True):
     key: Key
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         return self.key.functions
 
 
 class ByKey(Keyed, frozen=True):
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
         return self.key.pairs(items)
 
 
@@ -48,12 +51,12 @@ class ByKey(Keyed, frozen=True):
 class ByValue(Keyed, frozen=True):
     """Pairs whose keys may also be lists, dicts and other values that are not valid keys of a shuffle."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
         return ((frozen(key), record) for key, record in self.key.pairs(items))
 
 
 class FirstOfGroups(Operator, frozen=True):
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[Group]) -> Iterator[object]:
         return (next(values) for _, values in items)
 
 
@@ -66,22 +69,22 @@ class ByOrder(Keyed, frozen=True):
     descending: bool | tuple[bool, ...] = False
     count: int = 0
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
         pairs = ((encode(key), record) for key, record in self.key.pairs(items))
         if self.count:
             return self._smallest(pairs)
         return pairs
 
-    def _smallest(self, pairs: Iterator[tuple[bytes, Any]]) -> Iterator[tuple[bytes, Any]]:
-        kept = list[tuple[bytes, Any]]()
+    def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
+        kept: list[tuple[bytes, object]] = []
         bound = b"\xff"
         for key, record in pairs:
             if key < bound:
                 kept.append((key, object_reuse.copy_if_mutable(record)))
                 if len(kept) == 2 * self.count:
                     kept = sorted(kept, key=itemgetter(0))[: self.count]
-                    bound = kept[-1][0]
+                    bound, _ = kept[-1]
         yield from sorted(kept, key=itemgetter(0))[: self.count]
 
 
@@ -95,13 +98,13 @@ class ByKeyThenOrder(Keyed, frozen=True):
     branch: int = 0
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         return *self.key.functions, *self.order.functions
 
     def for_branch(self, branch: int) -> "ByKeyThenOrder":
         return msgspec.structs.replace(self, branch=branch)
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
         from jobrunner.functions.pickling import RowPickler
 
         reader = KeyReader(self.order)
@@ -120,7 +123,7 @@ class MapGroups(Apply, frozen=True):
 
     method = "map_groups"
 
-    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+    def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
         from jobrunner.shuffle.kernels.groups import read_once
 
         for key, records in items:
@@ -129,7 +132,7 @@ class MapGroups(Apply, frozen=True):
                 records.key = key
             yield from self.several(call(key, records))
 
-    def several(self, result: Any) -> Iterable[Any]:
+    def several(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
         if as_row(result) is None:
@@ -137,7 +140,7 @@ class MapGroups(Apply, frozen=True):
         return (result,)
 
 
-def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[Any]]:
+def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
     from jobrunner.functions.pickling import load_rows
 
     while data := b"".join(map(itemgetter(1), islice(values, _CHUNK_RECORDS))):
@@ -155,16 +158,21 @@ class Project(Keyed, frozen=True):
     @property
     def fields_read(self) -> tuple[str, ...]:
         """The names of all fields that it reads, or none if it needs whole records."""
-        names = (*(self.key.fields or [None]), *(self.inputs.fields if self.inputs else ()))
-        if None in names:
+        names = self.key.fields
+        if self.inputs is not None:
+            names += self.inputs.fields
+        if not self.key.fields or None in names:
             return ()
         return tuple(dict.fromkeys(map(str, names)))
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
         keys = KeyReader(self.key)
-        values = KeyReader(self.inputs) if self.inputs else None
         read_key = keys.read
-        read_value = values.read if values else None
+        values = None
+        read_value = None
+        if self.inputs is not None:
+            values = KeyReader(self.inputs)
+            read_value = values.read
         value = None
         for record in items:
             try:
@@ -182,7 +190,7 @@ class Project(Keyed, frozen=True):
             yield key, value
 
 
-class Partials(list[Any]):
+class Partials(list[tuple[object, ...]]):
     """The partial results of a group, one for each reducer. Each is in a tuple, which is empty without values."""
 
 
@@ -199,8 +207,14 @@ class Aggregation(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, named: dict[str, BuiltinReducer | Collect]) -> "Aggregation":
         inputs = tuple(dict.fromkeys(_input_of(one) for one in named.values() if not isinstance(one, Count)))
-        columns = (0 if isinstance(one, Count) else inputs.index(_input_of(one)) for one in named.values())
-        return cls(tuple(named), tuple(map(_foldable, named.values())), tuple(columns), inputs)
+        columns = []
+        for reducer in named.values():
+            if isinstance(reducer, Count):
+                columns.append(0)  # Every input has a value for each record.
+            else:
+                columns.append(inputs.index(_input_of(reducer)))
+        reducers = tuple(map(_foldable, named.values()))
+        return cls(names=tuple(named), reducers=reducers, columns=tuple(columns), inputs=inputs)
 
     @property
     def input_key(self) -> Key | None:
@@ -212,11 +226,14 @@ class Aggregation(msgspec.Struct, frozen=True):
     def __name__(self) -> str:
         return "aggregate"
 
-    def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Partials]]:
+    def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
         values = list(values)
-        yield key, self._total(key, values) if Partials in map(type, values) else self.gather(key, values)
+        if Partials in map(type, values):
+            yield key, self._total(key, values)
+        else:
+            yield key, self.gather(key, values)
 
-    def gather(self, key: Any, values: list[Any]) -> Partials:
+    def gather(self, key: object, values: list[Any]) -> Partials:
         """Return the partial results for values from `Project`. Raises Fatal."""
         if len(self.inputs) > 1:
             columns = list(map(list, zip(*values, strict=True)))
@@ -224,9 +241,9 @@ class Aggregation(msgspec.Struct, frozen=True):
             columns = [values]
         return self.gather_columns(key, columns)
 
-    def gather_columns(self, key: Any, columns: list[list[Any]]) -> Partials:
+    def gather_columns(self, key: object, columns: list[list[object]]) -> Partials:
         """Like `gather`, with a list of values for each input, or one list of None if there are no inputs."""
-        present: dict[int, list[Any]] = {}
+        present: dict[int, list[object]] = {}
         partials = Partials()
         for reducer, column in zip(self.reducers, self.columns, strict=True):
             some = columns[column]
@@ -234,13 +251,16 @@ class Aggregation(msgspec.Struct, frozen=True):
                 if column not in present:
                     present[column] = [value for value in some if value is not None]
                 some = present[column]
+            if not some:
+                partials.append(())
+                continue
             try:
-                partials.append((reducer.gather(some),) if some else ())
+                partials.append((reducer.gather(some),))
             except TypeError as error:
                 raise self._refuse(reducer, key, _first_refused(reducer, some), error) from None
         return partials
 
-    def merge(self, key: Any, left: Partials, right: Partials) -> None:
+    def merge(self, key: object, left: Partials, right: Partials) -> None:
         """Add `right` to `left`. Raises Fatal."""
         for number, reducer in enumerate(self.reducers):
             if left[number] and right[number]:
@@ -251,17 +271,24 @@ class Aggregation(msgspec.Struct, frozen=True):
             elif right[number]:
                 left[number] = right[number]
 
-    def results(self, key: Any, values: Iterable[Any]) -> list[Any]:
+    def results(self, key: object, values: Iterable[object]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
-        return [
-            reducer.finish(*partial) if partial else 0 if isinstance(reducer, _DistinctSet) else None
-            for reducer, partial in zip(self.reducers, self._total(key, values), strict=True)
-        ]
+        results = []
+        for reducer, partial in zip(self.reducers, self._total(key, values), strict=True):
+            if partial:
+                results.append(reducer.finish(*partial))
+            elif isinstance(reducer, _DistinctSet):
+                results.append(0)
+            else:
+                results.append(None)
+        return results
 
-    def _total(self, key: Any, values: Iterable[Any]) -> Partials:
+    def _total(self, key: object, values: Iterable[Any]) -> Partials:
         total: Partials | None = None
         for are_combined, run in groupby(values, Partials.__instancecheck__):
-            for partials in run if are_combined else self._gathered(key, run):
+            if not are_combined:
+                run = self._gathered(key, run)
+            for partials in run:
                 if total is None:
                     total = partials
                 else:
@@ -269,35 +296,37 @@ class Aggregation(msgspec.Struct, frozen=True):
         assert total is not None
         return total
 
-    def _gathered(self, key: Any, values: Iterator[Any]) -> Iterator[Partials]:
+    def _gathered(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
         while chunk := list(islice(values, _CHUNK_VALUES)):
             yield self.gather(key, chunk)
 
-    def _refuse(self, reducer: BuiltinReducer, key: Any, value: Any, error: TypeError) -> Fatal:
+    def _refuse(self, reducer: BuiltinReducer, key: object, value: object, error: TypeError) -> Fatal:
         name = self.names[self.reducers.index(reducer)]
         field = _input_of(reducer)
         if isinstance(reducer, _DistinctSet):
             kind = "Distinct"
         else:
             kind = type(reducer).__name__
+        argument = ""
         fix = ""
+        if field is not None:
+            argument = repr(field)
         if isinstance(reducer, Sum | Mean) and isinstance(value, str) and field:
             fix = f'; to read a CSV column as numbers, pass types={{"{field}": "int64"}} or "float64"'
-        elif isinstance(reducer, FieldReducer) and field is None and as_row(value) is not None:
-            fix = f'; name a field, as in {kind}("{next(iter(as_row(value) or "x"))}")'
+        elif isinstance(reducer, FieldReducer) and field is None and (row := as_row(value)) is not None:
+            example = next(iter(row), "x")
+            fix = f'; name a field, as in {kind}("{example}")'
         found = f"{value!r:.200} of type {type(value).__name__}, in the group {key!r:.200}"
-        return Fatal(
-            f"aggregate: {name}={kind}({'' if field is None else repr(field)}) cannot take {found}: {error}{fix}"
-        )
+        return Fatal(f"aggregate: {name}={kind}({argument}) cannot take {found}: {error}{fix}")
 
 
-def _input_of(reducer: Any) -> str | None:
+def _input_of(reducer: object) -> str | None:
     if not isinstance(reducer, FieldReducer):
         return None
     return reducer.field
 
 
-def _first_refused(reducer: BuiltinReducer, values: list[Any]) -> Any:
+def _first_refused(reducer: BuiltinReducer, values: list[object]) -> object:
     for value in values:
         try:
             reducer.gather([values[0], value])
@@ -313,11 +342,15 @@ class FinishAggregation(Operator, frozen=True):
     key_names: tuple[str, ...]
     is_tuple: bool
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[Group]) -> Iterator[dict[str, object]]:
         names = (*self.key_names, *self.aggregation.names)
         results = self.aggregation.results
         for key, values in items:
-            yield dict(zip(names, (*(key if self.is_tuple else (key,)), *results(key, values)), strict=True))
+            if self.is_tuple:
+                row = (*key, *results(key, values))
+            else:
+                row = (key, *results(key, values))
+            yield dict(zip(names, row, strict=True))
 
 
 def _foldable(reducer: BuiltinReducer | Collect) -> BuiltinReducer:
@@ -330,10 +363,10 @@ def _foldable(reducer: BuiltinReducer | Collect) -> BuiltinReducer:
 
 
 class _Collected(BuiltinReducer, frozen=True):
-    def gather(self, values: list[Any]) -> list[Any]:
+    def gather(self, values: list[object]) -> list[object]:
         return list(values)
 
-    def merge(self, left: Any, right: Any) -> Any:
+    def merge(self, left: list[object], right: list[object]) -> list[object]:
         left += right
         return left
 
@@ -341,20 +374,22 @@ class _Collected(BuiltinReducer, frozen=True):
 class _DistinctSet(FieldReducer, frozen=True):
     """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
 
-    def gather(self, values: list[Any]) -> list[bytes]:
+    def gather(self, values: list[object]) -> list[bytes]:
         from jobrunner.functions.keys import UnsupportedKey, encode_keys
 
         try:
-            return list(dict.fromkeys(encode_keys(list(map(frozen, values))).to_pylist()))
+            encoded = encode_keys(list(map(frozen, values)))
         except UnsupportedKey as error:
             raise TypeError(str(error)) from error
+        return list(dict.fromkeys(encoded.to_pylist()))
 
-    def merge(self, left: Any, right: Any) -> "_SpillingSet":
-        total: _SpillingSet = left if isinstance(left, _SpillingSet) else _SpillingSet(left)
-        total.update(right)
-        return total
+    def merge(self, left: "list[bytes] | _SpillingSet", right: list[bytes]) -> "_SpillingSet":
+        if not isinstance(left, _SpillingSet):
+            left = _SpillingSet(left)
+        left.update(right)
+        return left
 
-    def finish(self, partial: Any) -> int:
+    def finish(self, partial: "list[bytes] | _SpillingSet") -> int:
         if isinstance(partial, _SpillingSet):
             return partial.count()
         return len(partial)
@@ -365,7 +400,7 @@ class _SpillingSet:
 
     def __init__(self, values: Iterable[bytes]) -> None:
         self._values = set(values)
-        self._database: Any = None
+        self._database: sqlite3.Connection | None = None
         self._path = ""
 
     def update(self, values: Iterable[bytes]) -> None:

@@ -19,19 +19,20 @@ from functools import cached_property
 from itertools import chain, islice
 from numbers import Number
 from types import NoneType
-from typing import IO, Any, Literal
+from typing import IO, Any, Literal, TypeVar
 
 import msgspec
 
-from jobrunner.dataset.keys import Key, KeyReader, as_row
-from jobrunner.dataset.operators import Operator
+from jobrunner.dataset.keys import Fields, Key, KeyReader, as_row
+from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.errors import Fatal
 from jobrunner.formats.lazy import object_reuse
 from jobrunner.functions.context import refute, suspect, task
 
 How = Literal["inner", "left", "outer"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
-Match = tuple[Any, dict[Any, Any] | None]  # A right record, and the fields that it adds to a row if it is one.
+Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row if it is one.
+Value = TypeVar("Value")
 
 _NULL_KEY = (None,)  # The shuffle key of records that join nothing.
 _PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # A dict finds these exactly if the shuffle would.
@@ -48,8 +49,8 @@ class JoinSpec(msgspec.Struct, frozen=True):
     right: Key
     how: How
     suffix: str | None
-    left_fields: tuple[Any, ...] | None = None  # These two apply if a side has no records to take its fields from.
-    right_fields: tuple[Any, ...] | None = None
+    left_fields: tuple[object, ...] | None = None  # These two apply if a side has no records to take its fields from.
+    right_fields: tuple[object, ...] | None = None
     copies: bool = False  # A user's function receives the results and may modify them, so they must share no values.
 
     @property
@@ -66,32 +67,33 @@ class JoinSpec(msgspec.Struct, frozen=True):
 class Summary(msgspec.Struct):
     """What some records of one side look like."""
 
-    fields: dict[Any, None] = {}  # Of the rows, in order of appearance.
+    fields: Fields = {}  # Those of the rows, in order of appearance. All values are None.
     kinds: set[Kind] = set()
     has_other_records: bool = False  # Some records are not rows.
 
-    def add_record(self, record: Any) -> None:
+    def add_record(self, record: object) -> None:
         row = as_row(record)
         if row is None:
             self.has_other_records = True
         elif not row.keys() <= self.fields.keys():
             self.add_fields(row)
 
-    def add_fields(self, names: Iterable[Any]) -> None:
+    def add_fields(self, names: Iterable[object]) -> None:
         self.fields.update(dict.fromkeys(names))
         if len(self.fields) > _FIELDS_MAX:
             raise Fatal(
                 f"join: the rows have more than {_FIELDS_MAX} different field names; nest such data in one field"
             )
 
-    def packed(self) -> tuple[Any, ...]:
+    def packed(self) -> tuple[object, ...]:
         """Return a form whose pickle is the same in every attempt."""
         return tuple(self.fields), sorted(self.kinds), self.has_other_records
 
     def add_packed(self, packed: Sequence[Any]) -> None:
-        self.add_fields(packed[0])
-        self.kinds.update(packed[1])
-        self.has_other_records |= packed[2]
+        fields, kinds, has_other_records = packed
+        self.add_fields(fields)
+        self.kinds.update(kinds)
+        self.has_other_records |= has_other_records
 
     @property
     def has_only_other_records(self) -> bool:
@@ -112,14 +114,14 @@ class Filtered(Operator, frozen=True):
     filters: tuple[Operator, ...]
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         return tuple(function for one in self.filters for function in one.functions)
 
-    def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
+    def start(self, items: Iterator[object], closings: list[Iterator[object]]) -> Iterator[object]:
         summary = Summary()
-        first = list[Any]()
+        first: list[object] = []
 
-        def until_one_is_kept(records: Iterator[Any]) -> Iterator[Any]:
+        def until_one_is_kept(records: Iterator[object]) -> Iterator[object]:
             for record in records:
                 if record is not None and len(summary.fields) < _DROPPED_FIELDS_MAX:  # None often means "unparsable".
                     summary.add_record(record)
@@ -127,9 +129,12 @@ class Filtered(Operator, frozen=True):
                 if first:
                     return
 
-        def result(kept: Iterator[Any]) -> Iterator[Iterable[Any]]:
+        def result(kept: Iterator[object]) -> Iterator[Iterable[object]]:
             first.extend(islice(kept, 1))
-            yield chain(first, kept) if first else [_Dropped(summary.packed())]
+            if first:
+                yield chain(first, kept)
+            else:
+                yield [_Dropped(summary.packed())]
 
         items = chain(until_one_is_kept(items), items)
         for one in self.filters:
@@ -142,27 +147,49 @@ class _KeyTypes:
 
     def __init__(self, on_kinds: Callable[[set[Kind]], None]) -> None:
         self._on_kinds = on_kinds
-        self._are_null: dict[Any, bool | None] = {}  # By the key's types. None: it depends on the value.
+        self._are_null: dict[
+            type | tuple[type, ...], bool | None
+        ] = {}  # By the key's types. None: it depends on the value.
 
-    def is_null(self, key: Any) -> bool:
+    def is_null(self, key: object) -> bool:
         """Return whether the key is None, or a tuple that contains None. numpy's NaT counts as None."""
-        types = tuple(map(type, key)) if isinstance(key, tuple) else type(key)
+        types: type | tuple[type, ...]
+        if isinstance(key, tuple):
+            types = tuple(map(type, key))
+        else:
+            types = type(key)
         if types not in self._are_null:
-            elements = list(enumerate(types)) if isinstance(types, tuple) else [(-1, types)]
-            may_be_nat = any(kind.__name__ == "datetime64" for _, kind in elements)
-            self._are_null[types] = any(kind is NoneType for _, kind in elements) or (None if may_be_nat else False)
-            self._on_kinds({(at, _kind_of(kind)) for at, kind in elements if kind is not NoneType})
-        if (is_null := self._are_null[types]) is not None:
+            self._add_types(types)
+        is_null = self._are_null[types]
+        if is_null is not None:
             return is_null
         plain = _lookup_key(key)
-        return None in plain if isinstance(plain, tuple) else plain is None
+        if isinstance(plain, tuple):
+            return None in plain
+        return plain is None
+
+    def _add_types(self, types: type | tuple[type, ...]) -> None:
+        if isinstance(types, tuple):
+            elements = dict(enumerate(types))
+        else:
+            elements = {-1: types}
+        if NoneType in elements.values():
+            self._are_null[types] = True
+        elif any(kind.__name__ == "datetime64" for kind in elements.values()):
+            self._are_null[types] = None
+        else:
+            self._are_null[types] = False
+        self._on_kinds({(at, _kind_of(kind)) for at, kind in elements.items() if kind is not NoneType})
 
 
 def _kind_of(kind: type) -> str:
     """Return the name of the values that a value of this type can equal."""
     if kind.__name__ == "datetime64":
         return _KINDS[datetime]
-    return next((name for base, name in _KINDS.items() if issubclass(kind, base)), _OTHER)
+    for base, name in _KINDS.items():
+        if issubclass(kind, base):
+            return name
+    return _OTHER
 
 
 def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[tuple[str, bool]]:
@@ -170,18 +197,29 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
 
     The messages do not depend on the left keys, of which each task of a broadcast join sees only some.
     """
-    left_are_tuples, right_are_tuples = ({index >= 0 for index, _ in side} for side in (left, right))
+    left_are_tuples = {index >= 0 for index, _ in left}
+    right_are_tuples = {index >= 0 for index, _ in right}
     if left and len(right_are_tuples) == 1:
-        found = "on the right but not on the left" if True in right_are_tuples else "on the left but not on the right"
+        if True in right_are_tuples:
+            found = "on the right but not on the left"
+        else:
+            found = "on the left but not on the right"
         message = f"{spec.name}: the key is a tuple {found}, so nothing would match; a list of fields gives a tuple"
         yield message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
-        lefts, rights = ({kind for at, kind in side if at == index} for side in (left, right))
+        lefts = {kind for at, kind in left if at == index}
+        rights = {kind for at, kind in right if at == index}
         if not lefts or _OTHER in rights:
             continue
-        fields = (spec.right if _KINDS[str] in rights else spec.left).fields
-        field = fields[index] if fields and index < len(fields) else "FIELD"
-        name = "the key" if field == "FIELD" else f"the key {field!r}"
+        if _KINDS[str] in rights:  # The fix is for the side that has text.
+            fields = spec.right.fields
+        else:
+            fields = spec.left.fields
+        field: str | None = "FIELD"
+        name = "the key"
+        if fields and index < len(fields):
+            field = fields[index]
+            name = f"the key {field!r}"
         found = f"{name} is {' or '.join(sorted(rights))} on the right but not on the left, so nothing would match"
         fix = f'convert one side with map(), or read a CSV column as numbers with types={{"{field}": "int64"}}'
         yield f"{spec.name}: {found}; {fix}", bool(lefts & {*rights, _OTHER})
@@ -198,23 +236,28 @@ class _Merger:
         self._right = right
         self._copies = spec.copies
         self._is_right_empty = right.is_empty
-        self._unknown = set[str]()
+        self._unknown: set[str] = set()  # The sides whose fields are unknown.
         has_both_sides = not (left.is_empty or right.is_empty)
         for name, side, expected in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
+            if not side.is_empty:
+                continue
+            if expected is not None:
+                side.add_fields(expected)
+                continue
+            side.add_packed(dropped[name].packed())
             if side.is_empty:
-                side.add_packed(dropped[name].packed() if expected is None else (expected, (), False))
-                if side.is_empty and expected is None:
-                    self._unknown.add(name)
+                self._unknown.add(name)
         clashes = [name for name in right.fields if name in left.fields and name not in self._shared]
         if clashes and spec.suffix is None and has_both_sides:
             raise self._clash(clashes)
         self._renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
-        if taken := [name for name in self._renames.values() if name in left.fields or name in right.fields]:
+        taken = [name for name in self._renames.values() if name in left.fields or name in right.fields]
+        if taken:
             raise Fatal(f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another")
         self._right_nulls = self.added_fields(right.fields)
         self.added_names = frozenset(self._right_nulls)
 
-    def added_fields(self, row: dict[Any, Any]) -> dict[Any, Any]:
+    def added_fields(self, row: Fields) -> Fields:
         """Return the fields that a right row adds to a left one."""
         if self._renames:
             added = self._renamed(row)
@@ -224,23 +267,34 @@ class _Merger:
             added.pop(name, None)
         return added
 
-    def match_of(self, right: Any) -> Match:
+    def match_of(self, right: object) -> Match:
         row = as_row(right)
-        return right, None if row is None else self.added_fields(row)
+        if row is None:
+            return right, None
+        return right, self.added_fields(row)
 
-    def matched(self, left: Any, matches: Iterable[Match]) -> Iterator[Any]:
+    def matched(self, left: object, matches: Iterable[Match]) -> Iterator[object]:
         row = as_row(left)
         copy = object_reuse.copy_if_mutable
         copies_right = self._copies
         copies_left = copies_right and not (isinstance(matches, list) and len(matches) == 1)
         for right, added in matches:
             if row is None or added is None:
-                yield copy(left) if copies_left else left, copy(right) if copies_right else right
+                own_left = left
+                if copies_left:
+                    own_left = copy(left)
+                if copies_right:
+                    right = copy(right)
+                yield own_left, right
             else:
-                own_row = _with_own_values(row) if copies_left else row
-                yield self.merged(own_row, _with_own_values(added) if copies_right else added)
+                own_row = row
+                if copies_left:
+                    own_row = _with_own_values(row)
+                if copies_right:
+                    added = _with_own_values(added)
+                yield self.merged(own_row, added)
 
-    def only_left(self, left: Any) -> Any:
+    def only_left(self, left: object) -> object:
         row = as_row(left)
         if row is None or self._right.has_only_other_records:
             return left, None
@@ -250,7 +304,7 @@ class _Merger:
             return row | self._right_nulls | row
         return self.merged(row, self._right_nulls)
 
-    def only_right(self, right: Any) -> Any:
+    def only_right(self, right: object) -> object:
         row = as_row(right)
         if row is None or self._left.has_only_other_records:
             return None, right
@@ -263,25 +317,26 @@ class _Merger:
         found = f"the {side} side has no records, so its fields are unknown and missing from the result"
         task().warnings.add(f"{self._name}: {found}; list them in {side}_fields=")
 
-    def _renamed(self, row: dict[Any, Any]) -> dict[Any, Any]:
+    def _renamed(self, row: Fields) -> Fields:
         return {self._renames.get(name, name): value for name, value in row.items()}
 
-    def merged(self, row: dict[Any, Any], added: dict[Any, Any]) -> dict[Any, Any]:
+    def merged(self, row: Fields, added: Fields) -> Fields:
         if not self.added_names.isdisjoint(row):
             raise self._clash([name for name in self._right_nulls if name in row])
         return row | added
 
-    def _clash(self, names: list[Any]) -> Fatal:
-        fields = f"field{'s' * (len(names) > 1)} {', '.join(map(repr, names)):.500}"
+    def _clash(self, names: list[object]) -> Fatal:
+        noun = "fields" if len(names) > 1 else "field"
+        shown = ", ".join(map(repr, names))
         fix = 'pass suffix="_right" to rename those of the right side'
-        return Fatal(f"{self._name}: both sides have the {fields}; {fix}")
+        return Fatal(f"{self._name}: both sides have the {noun} {shown:.500}; {fix}")
 
 
-def _is_flat(row: dict[Any, Any]) -> bool:
+def _is_flat(row: Fields) -> bool:
     return object_reuse.IMMUTABLE.issuperset(map(type, row.values()))
 
 
-def _with_own_values(row: dict[Any, Any]) -> dict[Any, Any]:
+def _with_own_values(row: Fields) -> Fields:
     if _is_flat(row):
         return row
     return {name: object_reuse.copy_if_mutable(value) for name, value in row.items()}
@@ -290,7 +345,7 @@ def _with_own_values(row: dict[Any, Any]) -> dict[Any, Any]:
 # --- shuffle join ----------------------------------------------------------------------------------------------------
 
 
-class _Right(list[Any]):
+class _Right(list[object]):
     """A list of one right record. Left records are not wrapped, because the shuffle is fastest with flat values."""
 
 
@@ -302,10 +357,10 @@ class JoinSide(Operator, frozen=True):
     keeps_unmatched: bool
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         return self.key.functions
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[Any]) -> Iterator[Pair]:
         summary = Summary()
         is_left = self.is_left
         is_null = _KeyTypes(summary.kinds.update).is_null
@@ -317,10 +372,14 @@ class JoinSide(Operator, frozen=True):
         for key, record in self.key.pairs(chain(first, items)):
             if type(record) is not dict or not record.keys() <= known:
                 summary.add_record(record)
-            if not is_null(key):
-                yield key, record if is_left else _Right((record,))
-            elif self.keeps_unmatched:
-                yield _NULL_KEY, record if is_left else _Right((record,))
+            if is_null(key):
+                if not self.keeps_unmatched:
+                    continue
+                key = _NULL_KEY
+            if is_left:
+                yield key, record
+            else:
+                yield key, _Right((record,))
         yield None, (is_left, summary.packed())
 
 
@@ -329,29 +388,31 @@ class Join(Operator, frozen=True):
 
     has_headers = True
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        left = Summary()
-        right = Summary()
+    def run(self, items: Iterator[Group]) -> Iterator[object]:
+        kept = {"left": Summary(), "right": Summary()}
         dropped = defaultdict[str, Summary](Summary)
         key, headers = next(items)
         assert key is None, key
         for is_left, packed in headers:
+            side = "left" if is_left else "right"
             if type(packed) is _Dropped:
-                dropped["left" if is_left else "right"].add_packed(packed)
+                dropped[side].add_packed(packed)
             else:
-                (left if is_left else right).add_packed(packed)
+                kept[side].add_packed(packed)
+        left = kept["left"]
+        right = kept["right"]
         for message, is_disproved in _type_errors(self.spec, left.kinds, right.kinds):
             if not is_disproved:
                 raise Fatal(message)
         merger = _Merger(self.spec, left, right, dropped)
         matches = _Spool()
         for key, values in items:
-            if type(key) is tuple and len(key) == 1 and key[0] is None:
-                yield from (merger.only_right(*one) if type(one) is _Right else merger.only_left(one) for one in values)
+            if type(key) is tuple and len(key) == 1 and key[0] is None:  # _NULL_KEY, without calling a key's `==`.
+                yield from _unmatched(merger, values)
             else:
                 yield from self._join_group(merger, values, matches)
 
-    def _join_group(self, merger: _Merger, values: Iterable[Any], matches: "_Spool") -> Iterator[Any]:
+    def _join_group(self, merger: _Merger, values: Iterable[object], matches: "_Spool") -> Iterator[object]:
         held = matches.held
         has_left = False
         for record in values:
@@ -359,12 +420,23 @@ class Join(Operator, frozen=True):
                 matches.add(merger.match_of(*record))
             elif held:
                 has_left = True
-                yield from merger.matched(record, matches if matches.has_file else held)
+                if matches.has_file:
+                    yield from merger.matched(record, matches)
+                else:
+                    yield from merger.matched(record, held)
             elif self.spec.how != "inner":
                 yield merger.only_left(record)
         if self.spec.how == "outer" and not has_left:
             yield from (merger.only_right(right) for right, _ in matches)
         matches.clear()
+
+
+def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
+    for record in records:
+        if type(record) is _Right:
+            yield merger.only_right(*record)
+        else:
+            yield merger.only_left(record)
 
 
 class _Spool:
@@ -373,15 +445,18 @@ class _Spool:
     def __init__(self) -> None:
         from jobrunner.functions.pickling import RowPickler
 
-        self.held: list[Any] = []
+        self.held: list[Match] = []
         self.has_file = False
         self._dump = RowPickler().dump
         self._bytes = 0
         self._unwritten = bytearray()
         self._file: IO[bytes] | None = None
 
-    def add(self, item: Any) -> None:
-        data = self._dump(item) if self.held else b""  # Most keys have one record, whose size does not matter.
+    def add(self, item: Match) -> None:
+        if not self.held:  # Most keys have one record, whose size does not matter.
+            self.held.append(item)
+            return
+        data = self._dump(item)
         self._bytes += len(data)
         if self._bytes <= _HELD_BYTES_MAX:
             self.held.append(item)
@@ -391,7 +466,7 @@ class _Spool:
         if len(self._unwritten) >= _CHUNK_BYTES:
             self._write()
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Match]:
         return chain.from_iterable(self._chunks())
 
     def clear(self) -> None:
@@ -403,13 +478,14 @@ class _Spool:
             self._file = None
 
     def _write(self) -> IO[bytes]:
-        self._file = self._file or tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see clear()
+        if self._file is None:
+            self._file = tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see clear()
         if self._unwritten:
             self._file.writelines((len(self._unwritten).to_bytes(8, "little"), self._unwritten))
             self._unwritten.clear()
         return self._file
 
-    def _chunks(self) -> Iterator[list[Any]]:
+    def _chunks(self) -> Iterator[list[Match]]:
         from jobrunner.functions.pickling import load_rows
 
         yield self.held
@@ -427,7 +503,7 @@ class _Spool:
 class Summarize(Operator, frozen=True):
     """One record, which lists the field names."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[object]:
         summary = Summary()
         for record in items:
             summary.add_record(record)
@@ -448,16 +524,19 @@ class BroadcastJoin(Operator, frozen=True):
     wanted: tuple[str, ...] = ()
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         return *self.spec.left.functions, *self.spec.right.functions
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[object]:
         return self.probe(JoinTable(self), items)
 
-    def probe(self, table: "JoinTable", items: Iterator[Any]) -> Iterator[Any]:
+    def probe(self, table: "JoinTable", items: Iterator[object]) -> Iterator[object]:
         reader = KeyReader(self.spec.left)
         first = list(islice(items, 1))
-        table.index(as_row(first[0]) if first else None)
+        example = None
+        if first:
+            example = as_row(first[0])
+        table.index(example)
         read = reader.read
         find = table.rows.get
         is_confirmed = False
@@ -514,9 +593,9 @@ class JoinTable:
         self.merger = _Merger(join.spec, left, self._right, dropped)
         self.keys = keys
         self.records = records
-        self.rows: dict[Any, list[dict[Any, Any]]] = {}
+        self.rows: dict[object, list[Fields]] = {}
 
-    def index(self, left_example: dict[Any, Any] | None) -> None:
+    def index(self, left_example: Fields | None) -> None:
         """Fill `rows`. It keeps all fields if a wanted one may be a mistake, because the error lists them."""
         if self._right.has_other_records:
             return
@@ -524,11 +603,14 @@ class JoinTable:
         added = self.merger.added_names
         if wanted and left_example and all(name in left_example or name in added for name in wanted):
             self.rows = self._narrow_rows([name for name in wanted if name in added])
-        self.rows = self.rows or self._by_key(self._added_fields)
-        if self._join.spec.copies and not all(len(rows) == 1 and _is_flat(rows[0]) for rows in self.rows.values()):
-            self.rows = {}
+        if not self.rows:
+            self.rows = self._by_key(self._added_fields)
+        if self._join.spec.copies:
+            needs_copies = any(len(rows) > 1 or not _is_flat(rows[0]) for rows in self.rows.values())
+            if needs_copies:
+                self.rows = {}
 
-    def _narrow_rows(self, names: list[str]) -> dict[Any, list[dict[Any, Any]]]:
+    def _narrow_rows(self, names: list[str]) -> dict[object, list[Fields]]:
         """Return a table in which equal rows are one object, so that it fits the CPU's cache. Empty if unsuitable."""
         records = self.records
         if self._join.spec.suffix is not None or not {dict}.issuperset(map(type, records)):
@@ -540,15 +622,17 @@ class JoinTable:
             rows = list(zip(*columns, strict=True))
         else:
             rows = [()] * len(records)
-        shared = {row: [dict(zip(names, row, strict=True))] for row in set(rows)}
+        shared: dict[tuple[object, ...], list[Fields]] = {
+            row: [dict(zip(names, row, strict=True))] for row in set(rows)
+        }
         table = dict(zip(self.keys, map(shared.__getitem__, rows), strict=True))
         table.pop(None, None)
-        # Unless keys repeat.
-        if len(table) + self.keys.count(None) == len(records):
-            return table
-        return {}
+        keys_repeat = len(table) + self.keys.count(None) != len(records)
+        if keys_repeat:
+            return {}
+        return table
 
-    def join(self, key: Any, left: Any) -> Iterable[Any]:
+    def join(self, key: object, left: object) -> Iterable[object]:
         """Return the results for any left record."""
         if type(key) in _PLAIN_KEYS and (self.rows or not self.records):
             self.settled_types.add(type(key))
@@ -557,29 +641,35 @@ class JoinTable:
         else:
             key = _lookup_key(key)
         row = as_row(left)
-        if row is not None and (added := self.rows.get(key)):
-            return [self.merger.merged(row, fields) for fields in added]
-        if (row is None or not self.rows) and (matches := self._matches.get(key)):
-            return self.merger.matched(left, matches)
+        if row is not None and self.rows:
+            added = self.rows.get(key)
+            if added:
+                return [self.merger.merged(row, fields) for fields in added]
+        else:
+            matches = self._matches.get(key)
+            if matches:
+                return self.merger.matched(left, matches)
         if self._join.spec.how == "left":
             return [self.merger.only_left(left)]
         return ()
 
-    def example_from(self, left: dict[Any, Any]) -> dict[Any, Any]:
+    def example_from(self, left: Fields) -> Fields:
         """Check the key of a left row as `join` does, and return a row with the fields of its results."""
         for key, _ in self._join.spec.left.pairs(iter([left])):
             self._left_types.is_null(key)
         return left | dict.fromkeys(self.merger.added_names)
 
     @cached_property
-    def _matches(self) -> dict[Any, list[Match]]:
+    def _matches(self) -> dict[object, list[Match]]:
         return self._by_key(self.merger.match_of)
 
-    def _added_fields(self, record: Any) -> dict[Any, Any]:
-        return self.merger.added_fields(record if type(record) is dict else as_row(record) or {})
+    def _added_fields(self, record: object) -> Fields:
+        if type(record) is dict:
+            return self.merger.added_fields(record)
+        return self.merger.added_fields(as_row(record) or {})
 
-    def _by_key(self, convert: Callable[[Any], Any]) -> dict[Any, list[Any]]:
-        table: dict[Any, list[Any]] = {}
+    def _by_key(self, convert: Callable[[object], Value]) -> dict[object, list[Value]]:
+        table: dict[object, list[Value]] = {}
         for key, value in zip(self.keys, map(convert, self.records), strict=True):
             if key in table:
                 table[key].append(value)
@@ -588,7 +678,7 @@ class JoinTable:
         table.pop(None, None)
         return table
 
-    def _keys_of(self, records: list[Any]) -> list[Any]:
+    def _keys_of(self, records: list[object]) -> list[object]:
         """Return the keys for the table, with None for those that join nothing."""
         is_null = _KeyTypes(self._right.kinds.update).is_null
         keys = [key for key, _ in self._join.spec.right.pairs(iter(records))]
@@ -601,7 +691,10 @@ class JoinTable:
 
     def _check_types(self, kinds: set[Kind]) -> None:
         for message, is_disproved in _type_errors(self._join.spec, kinds, self._right.kinds):
-            (refute if is_disproved else suspect)(message)
+            if is_disproved:
+                refute(message)
+            else:
+                suspect(message)
 
 
 def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:
@@ -609,7 +702,7 @@ def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:
     return (record for edge in edges for _, record in readers[edge]())
 
 
-def _lookup_key(key: Any) -> Any:
+def _lookup_key(key: object) -> object:
     """Return a key under which a dict matches what a shuffle would, also for NaN. Raises UnsupportedKey."""
     if type(key) in _PLAIN_KEYS or (type(key) is tuple and _PLAIN_KEYS.issuperset(map(type, key))):
         return key

@@ -22,12 +22,14 @@ from jobrunner.functions.context import refute, suspect
 from jobrunner.functions.decorators import is_async
 from jobrunner.functions.user_function import UserFunction, function_name, prepare_function
 
+Fields = dict[object, object]  # The values of a row by name. A dict's names need not be strings.
+
 _Error = TypeVar("_Error", bound=BaseException)
 _SHOWN_FIELDS = 20
-_MISSING: Any = object()
+_MISSING = object()
 
 
-def blame(error: _Error, record: Any) -> _Error:
+def blame(error: _Error, record: object) -> _Error:
     """Make the failure report show this record, and return the error."""
     from jobrunner.runtime.user_code import blame_record
 
@@ -35,7 +37,7 @@ def blame(error: _Error, record: Any) -> _Error:
     return error
 
 
-def as_row(record: Any) -> dict[Any, Any] | None:
+def as_row(record: Any) -> Fields | None:
     """Return the fields of a dict, a dataclass or a pydantic model, or None for any other record."""
     kind = type(record)
     if kind is dict:
@@ -63,7 +65,9 @@ class Key(msgspec.Struct, frozen=True):
             return short_name(self.function)
         if self.fields == (None,):
             return ""
-        return repr(list(self.fields) if self.is_tuple else self.fields[0])
+        if self.is_tuple:
+            return repr(list(self.fields))
+        return repr(self.fields[0])
 
     @property
     def functions(self) -> tuple[Any, ...]:
@@ -71,7 +75,7 @@ class Key(msgspec.Struct, frozen=True):
             return ()
         return (self.function,)
 
-    def pairs(self, records: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
+    def pairs(self, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
         """Yield (key, record) for each record."""
         reader = KeyReader(self)
         read = reader.read
@@ -84,14 +88,15 @@ class Key(msgspec.Struct, frozen=True):
             yield key, record
 
 
-def short_name(function: Any) -> str:
+def short_name(function: object) -> str:
     """Return a name such as "parse", "lambda" or "Embed"."""
     while isinstance(function, partial):
         function = function.func
-    return function_name(function).partition(" (")[0].rpartition(".")[2].strip("<>")
+    qualified_name = function_name(function).partition(" (")[0]
+    return qualified_name.rpartition(".")[2].strip("<>")
 
 
-def prepare_callable(function: Any) -> UserFunction:
+def prepare_callable(function: object) -> UserFunction:
     """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
     if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
         return UserFunction(function_name(function), function)
@@ -125,29 +130,31 @@ class KeyReader:
         self._key = key
         self._unseen = {name for name in key.fields if name is not None}
         self._suspected: set[str] = set()
-        self.read: Callable[[Any], Any] = _ask_to_recover if key.function is None else _prepared(key)
+        self.read: Callable[[Any], Any] = _ask_to_recover
+        if key.function is not None:
+            self.read = _prepared(key)
 
-    def recover(self, record: Any, error: Exception) -> Any:
+    def recover(self, record: object, error: Exception) -> Any:
         """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
         key = self._key
         if key.function is not None:
             raise blame(error, record)
         result = self._read_any(record)
         if not self._unseen:
-            has_getter = type(record) is dict and None not in key.fields and (len(key.fields) > 1) == key.is_tuple
-            if has_getter:
+            shape_matches = key.is_tuple == (len(key.fields) > 1)  # itemgetter returns a tuple only for several names.
+            if type(record) is dict and None not in key.fields and shape_matches:
                 self.read = itemgetter(*key.fields)
             else:
                 self.read = self._read_any
         return result
 
-    def _read_any(self, record: Any) -> Any:
+    def _read_any(self, record: object) -> object:
         values = [record if name is None else self._field(record, name) for name in self._key.fields]
         if self._key.is_tuple:
             return tuple(values)
         return values[0]
 
-    def _field(self, record: Any, name: str) -> Any:
+    def _field(self, record: Any, name: str) -> object:
         is_mapping = type(record) is dict or isinstance(record, Mapping)
         if is_mapping:
             value = record.get(name, _MISSING)
@@ -164,9 +171,8 @@ class KeyReader:
             row = as_row(record)
         if row is None:
             found = f"a record of type {type(record).__name__}, which has no field {name!r}"
-            raise blame(
-                Fatal(f"{self._key.method}: found {found}; pass a function instead of a name"), record
-            ) from None
+            error = Fatal(f"{self._key.method}: found {found}; pass a function instead of a name")
+            raise blame(error, record) from None
         if name in self._unseen and name not in self._suspected:
             self._suspected.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
@@ -177,14 +183,14 @@ class KeyReader:
         return f"{self._key.method}: no record has the field {name!r}"
 
 
-def _prepared(key: Key) -> Callable[[Any], Any]:
+def _prepared(key: Key) -> Callable[[object], object]:
     function = prepare_callable(key.function)
     if function.setup is not None or function.close is not None:
         raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")
     return function.call
 
 
-def _ask_to_recover(record: Any) -> Any:
+def _ask_to_recover(record: object) -> object:
     raise LookupError
 
 
@@ -204,7 +210,7 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
 
     null = encode_key(None) + b"\x00"
 
-    def encode(key: Any, is_descending: bool = descending is True) -> bytes:
+    def encode(key: object, is_descending: bool = descending is True) -> bytes:
         if key is None:
             return _LAST
         if isinstance(key, tuple):
@@ -229,24 +235,27 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 
-def frozen(value: Any) -> Any:
+def frozen(value: Any) -> object:
     """Convert any value to a valid key, such that two values are equal exactly if their keys are.
 
     A value of an unknown type is returned as is, for the shuffle to accept or reject.
     """
     if type(value) in _SCALARS:
         return value
-    if isinstance(value, tuple | list):
-        return ("tuple" if isinstance(value, tuple) else "list", *map(frozen, value))
+    if isinstance(value, tuple):
+        return ("tuple", *map(frozen, value))
+    if isinstance(value, list):
+        return ("list", *map(frozen, value))
     if isinstance(value, set | frozenset):
         return ("set", *_in_key_order(list(map(frozen, value))))
-    if (row := as_row(value)) is not None:
+    row = as_row(value)
+    if row is not None:
         if isinstance(value, Mapping):
             kind = "dict"
         else:
             kind = f"class {type(value).__qualname__}"
         if {str}.issuperset(map(type, row)):
-            names = sorted(row)
+            names: list[Any] = sorted(row)
         else:
             names = sorted(row, key=sort_encoder(False))
         return (kind, *[part for name in names for part in (frozen(name), frozen(row[name]))])
@@ -254,12 +263,14 @@ def frozen(value: Any) -> Any:
         return f"enum {type(value).__qualname__}", frozen(value.value)
     if isinstance(value, timedelta):  # That of pandas prints differently, and has nanoseconds.
         return "timedelta", value.days, value.seconds, value.microseconds, getattr(value, "nanoseconds", 0)
-    if isinstance(value, UUID | PurePath) or (isinstance(value, time) and value.tzinfo is None):
-        return "path" if isinstance(value, PurePath) else type(value).__name__, str(value)
+    if isinstance(value, PurePath):
+        return "path", str(value)
+    if isinstance(value, UUID) or (isinstance(value, time) and value.tzinfo is None):
+        return type(value).__name__, str(value)
     if getattr(value, "ndim", 0):
         return ("array", frozen(value.tolist()))
     return value
 
 
-def _in_key_order(keys: list[Any]) -> list[Any]:
+def _in_key_order(keys: list[object]) -> list[object]:
     return sorted(keys, key=sort_encoder(False))

@@ -12,21 +12,21 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 from types import CodeType, FunctionType
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from jobrunner.errors import SpecError
 
 _SCALARS = (bool, int, float, str, bytes)
 
-_noted: WeakKeyDictionary[FunctionType, tuple[dict[str, Any], object]] = WeakKeyDictionary()  # Variables, and a token.
+_noted: WeakKeyDictionary[FunctionType, tuple[dict[str, object], object]] = WeakKeyDictionary()  # Variables and token.
 _latest: WeakKeyDictionary[CodeType, object] = WeakKeyDictionary()  # The token of each definition's latest function.
 
 
 def note_variables(function: object) -> None:
     """Remember the variables of a function as it is passed to a dataset."""
     if isinstance(function, FunctionType):
-        token = _latest[function.__code__] = object()
+        token = object()
+        _latest[function.__code__] = token
         _noted[function] = _variables(function), token
 
 
@@ -36,10 +36,12 @@ def check_loop_variables(functions: Iterable[object]) -> None:
         if not isinstance(function, FunctionType) or function not in _noted:
             continue
         code = function.__code__
-        (earlier, token) = _noted[function]
-        for name, value in _variables(function).items() if _latest.get(code, token) is not token else ():
+        earlier, token = _noted[function]
+        if _latest.get(code, token) is token:  # The definition has not been executed again.
+            continue
+        for name, value in _variables(function).items():
             old = earlier.get(name, value)
-            if old is not value and not (type(old) is type(value) and type(old) in _SCALARS and old == value):
+            if not _is_same(old, value):
                 raise SpecError(
                     f"the function at {os.path.basename(code.co_filename)}:{code.co_firstlineno} was defined in a loop "
                     f"when {name} was {old!r:.50}, but would run with {value!r:.50}; bind the value with a last "
@@ -47,7 +49,13 @@ def check_loop_variables(functions: Iterable[object]) -> None:
                 )
 
 
-def _variables(function: FunctionType) -> dict[str, Any]:
+def _is_same(old: object, new: object) -> bool:
+    if old is new:
+        return True
+    return type(old) is type(new) and type(old) in _SCALARS and old == new
+
+
+def _variables(function: FunctionType) -> dict[str, object]:
     """Return the values of the variables that a function shares with the code that defined it."""
     from jobrunner.shipping.loading.fingerprint import global_names
 

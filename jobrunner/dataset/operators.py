@@ -30,6 +30,9 @@ from jobrunner.functions.decorators import Stream
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, with_limits
 
+Pair = tuple[object, object]
+Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
+
 _BATCH_RECORDS = 4_096  # The default size of a batch that is made from records, and of a list that is made from one.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
@@ -43,15 +46,15 @@ class Operator(msgspec.Struct, frozen=True):
     gives_batches: ClassVar[bool] = False
     has_headers: ClassVar[bool] = False  # See `functions.decorators.takes_headers`.
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
 
-    def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
+    def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
         """Like `run`. Any calls of setup() and close() are also added to `closings`, as lazy iterators."""
         return self.run(items)
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         """The user's functions that it calls."""
         return ()
 
@@ -77,7 +80,7 @@ class Fused(msgspec.Struct, frozen=True):
         return self.operators[0].has_headers
 
     @property
-    def __jobrunner_functions__(self) -> tuple[Any, ...]:
+    def __jobrunner_functions__(self) -> tuple[object, ...]:
         return tuple(function for operator in self.operators for function in operator.functions)
 
     @property
@@ -87,10 +90,10 @@ class Fused(msgspec.Struct, frozen=True):
     def __deepcopy__(self, memo: object) -> "Fused":
         return self  # Each operator prepares its own function for a task.
 
-    def __call__(self, stream: Iterable[Any]) -> Iterator[Any]:
+    def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         items = iter(stream)
         are_batches = self.stream == "batches"
-        closings = list[Iterator[Any]]()
+        closings: list[Iterator[object]] = []
         for operator in self.operators:
             if are_batches and not operator.takes_batches:
                 items = _records_in(items)
@@ -101,21 +104,29 @@ class Fused(msgspec.Struct, frozen=True):
         return chain(items, _finish(closings))
 
 
-def _finish(closings: list[Iterator[Any]]) -> Iterator[Any]:
+def _finish(closings: list[Iterator[object]]) -> Iterator[object]:
     """Call the close() methods that a `Head` has kept the stream from reaching, and discard their records."""
     deque(chain.from_iterable(closings), 0)
     yield from ()
 
 
-def _records_in(batches: Iterator[Any]) -> Iterator[Any]:
-    slices = (batch.slice(at, _BATCH_RECORDS) for batch in batches for at in range(0, len(batch), _BATCH_RECORDS))
-    return chain.from_iterable(map(rows_of, slices))
+def _records_in(batches: Iterator["pa.RecordBatch"]) -> Iterator[object]:
+    return chain.from_iterable(map(rows_of, _slices(batches, _BATCH_RECORDS)))
 
 
-def records_of(result: Any, method: str) -> Iterable[Any]:
+def _slices(batches: Iterator["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
+    """Cut batches to at most `rows_max` rows, and drop empty ones."""
+    for batch in filter(len, batches):
+        for start in range(0, len(batch), rows_max or len(batch)):
+            yield batch.slice(start, rows_max)
+
+
+def records_of(result: object, method: str) -> Iterable[object]:
     """Return the records in the result of a function that may give any number of them. Raises Fatal."""
-    if result is None or isinstance(result, list | tuple):
-        return result or ()
+    if result is None:
+        return ()
+    if isinstance(result, list | tuple):
+        return result
     if isinstance(result, pa.RecordBatch | pa.Table):
         return _records_in(iter(_batches_in(result)))
     _refuse_unawaited(result, method)
@@ -137,8 +148,10 @@ def _refuse_unawaited(result: object, method: str) -> None:
         raise Fatal(f"{method}: the function returned an async generator: {AWAIT_IT}")
 
 
-def _batches_in(table: Any) -> list[Any]:
-    return table.to_batches() if isinstance(table, pa.Table) else [table]
+def _batches_in(table: "pa.RecordBatch | pa.Table") -> list["pa.RecordBatch"]:
+    if isinstance(table, pa.Table):
+        return list(table.to_batches())
+    return [table]
 
 
 # --- the user's functions --------------------------------------------------------------------------------------------
@@ -153,10 +166,10 @@ class Apply(Operator, frozen=True):
     method: ClassVar[str]
 
     @property
-    def functions(self) -> tuple[Any, ...]:
+    def functions(self) -> tuple[object, ...]:
         return (self.function,)
 
-    def start(self, items: Iterator[Any], closings: list[Iterator[Any]]) -> Iterator[Any]:
+    def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
         function = with_limits(prepare_callable(self.function), self.limits)
         if function.is_async:
             results = self._apply_async(function, items)
@@ -164,25 +177,27 @@ class Apply(Operator, frozen=True):
             results = self.apply(function.call, items)
         if function.setup is None and function.close is None:
             return results
-        closings += (first := self._results_of(function.setup)), (last := self._results_of(function.close))
+        first = self._results_of(function.setup)
+        last = self._results_of(function.close)
+        closings += [first, last]
         return chain(first, results, last)
 
-    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
 
-    def several(self, result: Any) -> Iterable[Any]:
+    def several(self, result: object) -> Iterable[object]:
         """Return the items in the result of setup(), of close(), or of a function that gives any number of them."""
         return records_of(result, self.method)
 
-    def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+    def awaited(self, record: object, result: object) -> Iterable[object]:
         """Return the items for the result of an async call."""
         return self.several(result)
 
-    def _results_of(self, method: Callable[[], Any] | None) -> Iterator[Any]:
+    def _results_of(self, method: Callable[[], object] | None) -> Iterator[object]:
         if method is not None:
             yield from self.several(method())
 
-    def _apply_async(self, function: UserFunction, items: Iterator[Any]) -> Iterator[Any]:
+    def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
         if self.takes_batches:
@@ -190,29 +205,36 @@ class Apply(Operator, frozen=True):
         else:
             copy = object_reuse.copy_if_mutable
 
-        async def call(record: Any) -> Iterable[Any]:
+        async def call(record: object) -> Iterable[object]:
             return self.awaited(record, await function.call(record))
 
-        calls = AsyncCalls[Any](
-            function if inspect.isasyncgenfunction(function.call) else msgspec.structs.replace(function, call=call),
-            returned=lambda results: map(copy, results),
-            yielded=self.several if self.takes_batches else lambda record: (copy(record),),
-            batches=self.takes_batches,
+        def yielded(item: object) -> Iterable[object]:
+            if self.takes_batches:
+                return self.several(item)
+            return (copy(item),)
+
+        called = function
+        if not inspect.isasyncgenfunction(function.call):
+            called = msgspec.structs.replace(function, call=call)
+        calls = AsyncCalls[object](
+            called, returned=lambda results: map(copy, results), yielded=yielded, batches=self.takes_batches
         )
         for record, results, error in calls.run((record, record) for record in map(copy, items)):
             if error is not None:
-                raise error if self.takes_batches else blame(error, record)
+                if not self.takes_batches:
+                    blame(error, record)
+                raise error
             yield from results
 
 
-def _same(value: Any) -> Any:
+def _same(value: object) -> object:
     return value
 
 
 class Map(Apply, frozen=True):
     method = "map"
 
-    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
                 result = call(record)
@@ -223,7 +245,7 @@ class Map(Apply, frozen=True):
                 blame(error, record)
                 raise
 
-    def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+    def awaited(self, record: object, result: object) -> Iterable[object]:
         _refuse_unawaited(result, self.method)
         return (result,)
 
@@ -231,7 +253,7 @@ class Map(Apply, frozen=True):
 class Filter(Apply, frozen=True):
     method = "filter"
 
-    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
                 keeps = call(record)
@@ -241,12 +263,12 @@ class Filter(Apply, frozen=True):
                 blame(error, record)
                 raise
 
-    def awaited(self, record: Any, result: Any) -> Iterable[Any]:
+    def awaited(self, record: object, result: object) -> Iterable[object]:
         if not self._is_true(result):
             return ()
         return (record,)
 
-    def _is_true(self, result: Any) -> bool:
+    def _is_true(self, result: object) -> bool:
         _refuse_unawaited(result, self.method)  # It would keep every record.
         return bool(result)
 
@@ -254,7 +276,7 @@ class Filter(Apply, frozen=True):
 class FlatMap(Apply, frozen=True):
     method = "flat_map"
 
-    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+    def apply(self, call: Callable[..., Any], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
                 result = call(record)
@@ -274,14 +296,14 @@ class MapBatches(Apply, frozen=True):
     batch_size: int | None = None
 
     method = "map_batches"
-    takes_batches = gives_batches = True
+    takes_batches = True
+    gives_batches = True
 
-    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[Any]:
+    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator["pa.RecordBatch"]:
         """Yield the function's arguments."""
         size = self.batch_size
         if are_batches:
-            for batch in filter(len, items):
-                yield from (batch.slice(at, size) for at in range(0, len(batch), size or len(batch)))
+            yield from _slices(items, size)
             return
         while records := list(map(_own_row, islice(items, size or _BATCH_RECORDS))):
             try:
@@ -291,17 +313,17 @@ class MapBatches(Apply, frozen=True):
                 raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
             yield from batches
 
-    def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[Any]:
+    def apply(self, call: Callable[..., object], items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
         for batch in items:
             yield from self.several(call(batch))
             task().progress()
 
-    def several(self, result: Any) -> Iterable[Any]:
+    def several(self, result: object) -> Iterable["pa.RecordBatch"]:
         if type(result) is GeneratorType:
             return chain.from_iterable(map(self.several, result))
-        if result is None or isinstance(result, pa.RecordBatch | pa.Table):
-            if result is None:
-                return ()
+        if result is None:
+            return ()
+        if isinstance(result, pa.RecordBatch | pa.Table):
             return _batches_in(result)
         _refuse_unawaited(result, self.method)
         raise Fatal(
@@ -310,12 +332,14 @@ class MapBatches(Apply, frozen=True):
         )
 
 
-def _own_row(record: Any) -> Any:
+def _own_row(record: object) -> object:
     """Return a copy of a record, as a dict if it is a row."""
     row = as_row(record)
-    if row is not None and object_reuse.IMMUTABLE.issuperset(map(type, row.values())):
+    if row is None:
+        return object_reuse.copy_if_mutable(record)
+    if object_reuse.IMMUTABLE.issuperset(map(type, row.values())):
         return row.copy()
-    return object_reuse.copy_if_mutable(record if row is None else row)
+    return object_reuse.copy_if_mutable(row)
 
 
 # --- between stages --------------------------------------------------------------------------------------------------
@@ -326,28 +350,28 @@ class Head(Operator, frozen=True):
 
     count: int
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[object]:
         return islice(items, self.count)
 
 
 class Store(Operator, frozen=True):
     """Pairs that keep the order of the records, since they all have one key."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[tuple[None, object]]:
         return zip(repeat(None), items)
 
 
 class Load(Operator, frozen=True):
     """The records of a stage that ends with `Store`."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[tuple[None, object]]) -> Iterator[object]:
         return map(itemgetter(1), items)
 
 
 class Ungroup(Operator, frozen=True):
     """The values of all groups of a reduce stage."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[Group]) -> Iterator[object]:
         return chain.from_iterable(map(itemgetter(1), items))
 
 
@@ -361,8 +385,9 @@ class ByPosition(Operator, frozen=True):
 
     branch: int = 0
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        return zip(chain.from_iterable(map(repeat, positions(self.branch), repeat(_RUN_RECORDS))), items, strict=False)
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
+        runs = map(repeat, positions(self.branch), repeat(_RUN_RECORDS))
+        return zip(chain.from_iterable(runs), items, strict=False)
 
     def for_branch(self, branch: int) -> "ByPosition":
         return ByPosition(branch)
@@ -374,11 +399,11 @@ class ByPosition(Operator, frozen=True):
 class ToOutput(Operator, frozen=True):
     """The records, unchanged. They must be rows or pairs."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[object]:
         return chain(map(_row_or_pair, islice(items, 1)), items)
 
 
-def _row_or_pair(record: Any) -> Any:
+def _row_or_pair(record: object) -> object:
     if _is_line(record) and not object_reuse.is_row(record):
         found = f"{record!r:.200} of type {type(record).__name__}"
         fix = 'give it a name with map(lambda value: {"name": value}), or use write_text()'
@@ -391,24 +416,30 @@ class BatchesToOutput(Operator, frozen=True):
 
     takes_batches = True
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator[RowBatch]:
         return map(RowBatch, items)
 
 
 class ToLines(Operator, frozen=True):
     """Pairs for a text format. A record that is neither a pair nor a row is a line of its own."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[object]:
         for first in islice(items, 1):
             records = chain((first,), items)
-            yield from map(_whole_line, records) if _is_line(first) else records
+            if _is_line(first):
+                yield from map(_whole_line, records)
+            else:
+                yield from records
 
 
-def _is_line(record: Any) -> bool:
-    return type(record) is str or (not (isinstance(record, tuple) and len(record) == 2) and as_row(record) is None)
+def _is_line(record: object) -> bool:
+    if type(record) is str:
+        return True
+    is_pair = isinstance(record, tuple) and len(record) == 2
+    return not is_pair and as_row(record) is None
 
 
-def _whole_line(record: Any) -> tuple[Any, str]:
+def _whole_line(record: object) -> tuple[object, str]:
     if not _is_line(record):
         raise Fatal(f"write_text: found {record!r:.200} among lines of text; convert it with map()")
     return record, WHOLE_LINE
@@ -417,17 +448,21 @@ def _whole_line(record: Any) -> tuple[Any, str]:
 class ToCount(Operator, frozen=True):
     """One line with the number of records."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
-        last = deque(enumerate(items, 1), 1)
-        yield str(last[0][0] if last else 0), ""
+    def run(self, items: Iterator[object]) -> Iterator[tuple[str, str]]:
+        last = deque(enumerate(items, 1), maxlen=1)  # Counts without a Python loop.
+        total = 0
+        if last:
+            total, _ = last.pop()
+        yield str(total), ""
 
 
 class ToPickles(Operator, frozen=True):
     """One line for each record, with its pickle in Base64. The first starts with the job and its class order."""
 
-    def run(self, items: Iterator[Any]) -> Iterator[Any]:
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
         from jobrunner.functions.pickling import RowPickler, class_order
 
         header = msgspec.json.encode([task().job, *class_order()])
         lines = map(base64.b64encode, map(RowPickler().dump, items))
-        return zip(chain((b"%b %b" % (header, first) for first in islice(lines, 1)), lines), repeat(""))
+        first = (b"%b %b" % (header, line) for line in islice(lines, 1))
+        return zip(chain(first, lines), repeat(""))

@@ -9,7 +9,7 @@ import json
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from jobrunner.api.job import Job
@@ -56,7 +56,9 @@ class Explanation(str):
 def writing_job(node: Node, format: OutputFormat | str, **options: Any) -> Job:
     """Return the job that writes the records of a node. `options` are those of `compile_job`."""
     resolved = output_format(format)
-    sink = ToLines() if type(resolved) in (Text, Lines) else ToOutput()
+    sink: Operator = ToOutput()
+    if type(resolved) in (Text, Lines):
+        sink = ToLines()
     return compile_job(node, sink, resolved, **options)
 
 
@@ -73,10 +75,12 @@ class Runs:
         return self._run(job, {**options, "output": url})
 
     def count(self, options: CollectOptions) -> int:
-        return sum(map(int, self._lines(self._node, ToCount(), options, is_ordered=False)[-1]))
+        _, _, lines = self._lines(self._node, ToCount(), options, is_ordered=False)
+        return sum(map(int, lines))
 
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
-        return _unpickle(*self._lines(node, ToPickles(), options, is_ordered=True))
+        job, job_id, lines = self._lines(node, ToPickles(), options, is_ordered=True)
+        return _unpickle(job, job_id, lines)
 
     def _lines(
         self, node: Node, sink: Operator, options: CollectOptions, *, is_ordered: bool
@@ -86,7 +90,12 @@ class Runs:
 
         check_names(CollectOptions, options)
         job = compile_job(node, sink, "lines", is_ordered=is_ordered, **select_options(TaskOptions, options))
-        with nullcontext(options["output"]) if options.get("output") else temporary_output() as url:
+        output: AbstractContextManager[object]
+        if options.get("output"):
+            output = nullcontext(options["output"])
+        else:
+            output = temporary_output()
+        with output as url:
             try:
                 result = self._run(job, {**options, "output": url})
             except TaskError as error:
@@ -134,15 +143,22 @@ def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
     for stage in job.graph.stages:
         yield f"{stage.name}: {stage.label}"
         if stage.parents:
-            yield f"    reads {', '.join(stage.parents)} ({'shuffle' if stage.is_reduce else 'one-to-one'})"
+            edge = "shuffle" if stage.is_reduce else "one-to-one"
+            yield f"    reads {', '.join(stage.parents)} ({edge})"
         if stage.broadcasts:
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
         if result is not None:
             status = statuses[stage.name]
-            yield f"    {status.tasks} task{'s' * (status.tasks != 1)}; {status.describe_totals()}"
+            yield f"    {_counted(status.tasks, 'task')}; {status.describe_totals()}"
         elif stage.sources and (files := local_files(stage.sources[0])):
             size = sum(max(0, file.bytes) for file in files)
-            yield f"    reads {size} bytes in {len(files)} file{'s' * (len(files) != 1)}"
+            yield f"    reads {size} bytes in {_counted(len(files), 'file')}"
+
+
+def _counted(count: int, noun: str) -> str:
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"
 
 
 def summary(node: Node) -> str:
@@ -155,7 +171,12 @@ def preview_html(node: Node) -> str:
     from jobrunner.client.notebook import table_html
 
     records = Runs(node).collect(node, {"inline": True, "limit": PREVIEW_INPUT_RECORDS, "slots": 1})
-    rows = [{"record": record} if (row := as_row(record)) is None else row for record in records]
+    rows = []
+    for record in records:
+        row = as_row(record)
+        if row is None:
+            row = {"record": record}
+        rows.append(row)
     names = list({name: None for row in rows for name in row})
     caption = f"Preview: up to {PREVIEW_ROWS} records, computed from the first {PREVIEW_INPUT_RECORDS:,} of each source"
     return table_html(names, ([row.get(name) for name in names] for row in rows), caption)

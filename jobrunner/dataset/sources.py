@@ -31,22 +31,22 @@ def read(urls: Urls, format: InputFormat | str) -> Dataset[Any]:
     return _read("read", urls, input_format(format))
 
 
-def read_text(urls: Urls, **options: Any) -> Dataset[str]:
+def read_text(urls: Urls, **options: object) -> Dataset[str]:
     """Return the lines of text files, without their terminators. `options` are those of `Text`."""
     return _read("read_text", urls, _format("read_text", Text, options))
 
 
-def read_csv(urls: Urls, **options: Any) -> Dataset[Row]:
+def read_csv(urls: Urls, **options: object) -> Dataset[Row]:
     """Return the rows of CSV files as dicts. `options` are those of `Csv`; values are strings unless in `types`."""
     return _read("read_csv", urls, _format("read_csv", Csv, options))
 
 
-def read_json(urls: Urls, **options: Any) -> Dataset[Any]:
+def read_json(urls: Urls, **options: object) -> Dataset[Any]:
     """Return the value on each line of JSON Lines files. `options` are those of `JsonLines`."""
     return _read("read_json", urls, _format("read_json", JsonLines, options))
 
 
-def read_parquet(urls: Urls, **options: Any) -> Dataset[Row]:
+def read_parquet(urls: Urls, **options: object) -> Dataset[Row]:
     """Return the rows of Parquet files as dicts. `options` are those of `Parquet`, such as `columns`."""
     return _read("read_parquet", urls, _format("read_parquet", Parquet, options))
 
@@ -58,11 +58,12 @@ def read_files(urls: Urls) -> Dataset[File]:
 
 def from_items(items: Iterable[T]) -> Dataset[T]:
     """Return the given values, which must be picklable. They are stored with the job when it is submitted."""
-    own = items.copy() if isinstance(items, list) else items  # The caller may refill the list before the job runs.
-    return Dataset(Read(called("from_items"), (), Input.from_items(own)))
+    if isinstance(items, list):
+        items = items.copy()  # The caller may refill the list before the job runs.
+    return Dataset(Read(called("from_items"), (), Input.from_items(items)))
 
 
-def _format(method: str, kind: Any, options: dict[str, Any]) -> Any:
+def _format(method: str, kind: Any, options: dict[str, object]) -> InputFormat:
     for name in options.keys() - set(kind.__struct_fields__):
         raise TypeError(f"{method}: unknown option {name!r}{nearest(name, kind.__struct_fields__)}")
     return input_format(kind(**options))
@@ -73,5 +74,9 @@ def _read(method: str, urls: Urls, format: InputFormat) -> Dataset[Any]:
     if not parsed:
         raise SpecError(f"{method}: found no input, allowed: at least one file, glob, directory or URL")
     first = shown_url(parsed[0])
-    shown = repr(first if len(first) <= _SHOWN_CHARS else f"...{first[-_SHOWN_CHARS:]}")
-    return Dataset(Read(called(method, shown + (", ..." if parsed[1:] else "")), (), Input(parsed, format)))
+    if len(first) > _SHOWN_CHARS:
+        first = f"...{first[-_SHOWN_CHARS:]}"
+    shown = repr(first)
+    if len(parsed) > 1:
+        shown += ", ..."
+    return Dataset(Read(called(method, shown), (), Input(parsed, format)))
