@@ -9,8 +9,10 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.spec.wording import nearest
 
-_SINGLE = ("output", "mapper", "reducer", "combiner", "partitioner", "numReduceTasks", "inputformat", "outputformat",
-           "io", "fs", "dfs", "inputreader")  # fmt: skip
+_SINGLE = (
+    "output", "mapper", "reducer", "combiner", "partitioner", "numReduceTasks", "inputformat", "outputformat", "io",
+    "fs", "dfs", "inputreader",
+)  # fmt: skip
 _REPEATED = ("D", "jobconf", "conf", "additionalconfspec", "cmdenv", "files", "archives")
 _LISTS = ("input", "file", "cacheFile", "cacheArchive")  # These take any number of values.
 IGNORED = ("libjars", "jt", "mapdebug", "reducedebug", "tokenCacheFile")
@@ -27,7 +29,7 @@ class CommandLine(msgspec.Struct, frozen=True):
     @classmethod
     def parse(cls, words: Sequence[str]) -> "CommandLine":
         """Parse the arguments of `mapred streaming`, in any order. Raises SpecError."""
-        values = dict[str, list[str]]()
+        values: dict[str, list[str]] = {}
         rest = list(reversed(words))
         while rest:
             word = rest.pop()
@@ -40,10 +42,12 @@ class CommandLine(msgspec.Struct, frozen=True):
                 if name != word:
                     hint = nearest(name, _OPTIONS)
                 raise SpecError(f"found {word!r}, allowed: an option of Hadoop Streaming or of jobrunner{hint}")
-            known = values.setdefault("D" if name == "jobconf" else name, [])
+            if name == "jobconf":
+                name = "D"
+            known = values.setdefault(name, [])
             if name in IGNORED_FLAGS:
                 continue
-            if not rest or (rest[-1].startswith("-") and rest[-1].lstrip("-") in _OPTIONS):
+            if not rest or _is_option(rest[-1]):
                 raise SpecError(f"{word}: found no value, allowed: one")
             known.append(rest.pop())
             if name in _SINGLE and len(set(known)) > 1:
@@ -64,9 +68,13 @@ class CommandLine(msgspec.Struct, frozen=True):
 
     def assignments(self, name: str) -> list[tuple[str, str]]:
         """Return the values of an option that takes NAME=VALUE. Raises SpecError."""
-        if wrong := [text for text in self.all(name) if text.find("=") < 1]:
-            raise SpecError(f"-{name}: found {wrong[0]!r}, allowed: NAME=VALUE")
-        return [(key, value) for key, _, value in (text.partition("=") for text in self.all(name))]
+        pairs = []
+        for text in self.all(name):
+            key, equals, value = text.partition("=")
+            if not key or not equals:
+                raise SpecError(f"-{name}: found {text!r}, allowed: NAME=VALUE")
+            pairs.append((key, value))
+        return pairs
 
     @property
     def inputs(self) -> list[str]:
@@ -74,20 +82,30 @@ class CommandLine(msgspec.Struct, frozen=True):
 
     @property
     def output(self) -> str | None:
-        if (url := self.one("output")) is None:
+        url = self.one("output")
+        if url is None:
             return None
         return plain_path(url)
 
 
+def _is_option(word: str) -> bool:
+    return word.startswith("-") and word.lstrip("-") in _OPTIONS
+
+
 def plain_path(url: str) -> str:
     """Convert the forms of URLs that only Hadoop uses."""
-    return re.sub("^s3[an]://", "s3://", re.sub("^file:/(?!/)", "/", url))
+    url = re.sub("^file:/(?!/)", "/", url)
+    return re.sub("^s3[an]://", "s3://", url)
 
 
 def _expand(paths: str) -> Iterator[str]:
     """Split a list of paths at commas, and expand {a,b} in each, as Hadoop's globs do."""
-    for path in filter(None, re.split(r",(?![^{]*\})", paths) if not os.path.exists(paths) else [paths]):
-        if (match := _BRACES.search(path)) and not os.path.exists(path):
+    if os.path.exists(paths):
+        yield paths
+        return
+    for path in filter(None, re.split(r",(?![^{]*\})", paths)):
+        match = _BRACES.search(path)
+        if match and not os.path.exists(path):
             for choice in match[1].split(","):
                 yield from _expand(path[: match.start()] + choice + path[match.end() :])
         else:

@@ -9,7 +9,7 @@ import io
 import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
@@ -33,6 +33,11 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly, read_head
 from jobrunner.storage.urls import shown_url
 
+if TYPE_CHECKING:
+    from jobrunner.encoding.arrow import Integers
+
+_LF = ord("\n")
+_CR = ord("\r")
 _SCAN_BYTES = 1 << 20
 _SLOP = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
 
@@ -44,7 +49,7 @@ def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Se
     return [0]
 
 
-def _batch_of(block: bytes) -> Any:
+def _batch_of(block: bytes) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays([split_lines(block)], ["line"])
 
 
@@ -90,9 +95,10 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
         with open_input(file.url) as stream:
             while data := read_exactly(stream, _SCAN_BYTES):
                 ends = [position + match.end() for match in re.finditer(b"\n", data)]
-                starts += ends[-(lines + 1) % self.lines_per_task :: self.lines_per_task]
-                position = position + len(data)
-                lines = lines + len(ends)
+                first = -(lines + 1) % self.lines_per_task  # The first of these lines that completes a task.
+                starts += ends[first :: self.lines_per_task]
+                position += len(data)
+                lines += len(ends)
         return [start for start in starts if start < file.bytes]
 
 
@@ -101,8 +107,10 @@ class _TextReader(BatchReader):
         super().__init__(stream, byte_range)
         self._format = format
 
-    def batches(self) -> Iterator[Any]:
-        return map(_batch_of, self._delimited() if self._format.delimiter else self._terminated())
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        if self._format.delimiter:
+            return map(_batch_of, self._delimited())
+        return map(_batch_of, self._terminated())
 
     def position(self, line: int) -> Any:
         return None
@@ -110,7 +118,8 @@ class _TextReader(BatchReader):
     def _terminated(self) -> Iterator[bytes]:
         format = self._format
         for data in self._read_range():
-            data = data if data.endswith(b"\n") else data + b"\n"
+            if not data.endswith(b"\n"):
+                data += b"\n"
             if format.splits_at_cr:
                 block = with_newlines(data)
             else:
@@ -122,9 +131,9 @@ class _TextReader(BatchReader):
                 yield block
             else:
                 codes = np.frombuffer(data, np.uint8)
-                is_end = codes[:-1] == 10
+                is_end = codes[:-1] == _LF
                 if format.splits_at_cr:
-                    is_end |= (codes[:-1] == 13) & (codes[1:] != 10)
+                    is_end |= (codes[:-1] == _CR) & (codes[1:] != _LF)
                 starts = np.append(0, np.flatnonzero(is_end) + 1)
                 yield self._with_keys(self._offsets(self._offset + starts), unterminated(split_lines(block)))
 
@@ -149,14 +158,16 @@ class _TextReader(BatchReader):
         if held:
             yield lines([held])
 
-    def _offsets(self, offsets: Any) -> Any:
+    def _offsets(self, offsets: Integers) -> pa.Array:
         """Format offsets as a column. The first line starts at 0, even after a byte order mark."""
         offsets = np.where(offsets == self._text.first, 0, offsets).astype(np.int64)
         return arrow.number_column(offsets).cast(pa.string()).view(pa.binary())
 
-    def _with_keys(self, keys: Any, values: Any) -> bytes:
+    def _with_keys(self, keys: pa.Array, values: pa.Array) -> bytes:
         separator = self._format.separator
-        return block_of(joined(values, b"\n") if separator is None else joined(keys, separator, values, b"\n"))
+        if separator is None:
+            return block_of(joined(values, b"\n"))
+        return block_of(joined(keys, separator, values, b"\n"))
 
 
 class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
@@ -179,7 +190,7 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
     def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         return _equal_starts(file, context.split_bytes, self.split_bytes_min)
 
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterator[Any]:
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterator[pa.RecordBatch]:
         header = read_header(stream)
         stream.seek(0)
         for pairs in SequenceFile().read(stream, byte_range):
@@ -191,22 +202,26 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
                     url = byte_range.file.url
                     what = f"the record with key {key!r:.100} has a line break, allowed: only with a -mapper program"
                     raise BadInput(f"{shown_url(url)}: {what}", url=url, offset=byte_range.start)
-                block.write(value + b"\n" if self.separator is None else key + self.separator + value + b"\n")
+                if self.separator is None:
+                    block.write(value + b"\n")
+                else:
+                    block.write(key + self.separator + value + b"\n")
             yield _batch_of(block.getvalue())
 
-    def _text(self, value: Any, writable: str) -> bytes:
+    def _text(self, value: object, writable: str) -> bytes:
         """Format a value as its Writable does."""
         if isinstance(value, bytes):
             if self.as_text:
                 return value.hex(" ").encode()
             return value
         if isinstance(value, float):
-            value = java_double(float(str(np.float32(value))) if writable == "FloatWritable" else value)
-        elif value is None or isinstance(value, bool):
-            if value is None:
-                value = "(null)"
-            else:
-                value = str(value).lower()
+            if writable == "FloatWritable":
+                value = float(str(np.float32(value)))  # The shortest digits that identify it among 32-bit floats.
+            value = java_double(value)
+        elif value is None:
+            value = "(null)"
+        elif isinstance(value, bool):
+            value = str(value).lower()
         return str(value).encode("utf-8", "surrogateescape")
 
 
@@ -223,5 +238,5 @@ class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
     def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         return [0]
 
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[pa.RecordBatch]:
         return ()

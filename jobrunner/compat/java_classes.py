@@ -32,9 +32,10 @@ def java_double(number: float) -> str:
         return "-Infinity"
     if number == 0 or 1e-3 <= abs(number) < 1e7:
         return repr(number)
-    sign, digits, _ = (exact := Decimal(repr(number))).as_tuple()
-    text = "".join(map(str, digits)).rstrip("0")
-    return f"{'-' * sign}{text[0]}.{text[1:] or 0}E{exact.adjusted()}"
+    exact = Decimal(repr(number))
+    digits = "".join(map(str, exact.as_tuple().digits)).rstrip("0")
+    sign = "-" if number < 0 else ""
+    return f"{sign}{digits[0]}.{digits[1:] or 0}E{exact.adjusted()}"
 
 
 def _java_order(value: bytes) -> bytes:
@@ -46,11 +47,17 @@ def _histogram(values: Iterator[bytes]) -> bytes:
     frequencies = Counter[bytes]()
     for value, repeats in Counter(values).items():
         item, tab, count = value.rpartition(b"\t")
-        frequencies[item if tab else value] += repeats * (int(count) if tab else 1)
+        if tab:
+            frequencies[item] += repeats * int(count)
+        else:
+            frequencies[value] += repeats
     counts = sorted(frequencies.values())
     mean = sum(counts) / len(counts)
-    deviation = math.sqrt(reduce(add, ((count - mean) * (count - mean) for count in counts)) / len(counts))
-    report = len(counts), counts[0], counts[len(counts) // 2], counts[-1], java_double(mean), java_double(deviation)
+    # Unlike sum() since Python 3.12, this rounds after each addition, as Java does.
+    squares = reduce(add, ((count - mean) * (count - mean) for count in counts))
+    deviation = math.sqrt(squares / len(counts))
+    median = counts[len(counts) // 2]
+    report = len(counts), counts[0], median, counts[-1], java_double(mean), java_double(deviation)
     return "\t".join(map(str, report)).encode()
 
 
@@ -108,14 +115,19 @@ class FieldSelection(msgspec.Struct, frozen=True):
     def parse(cls, name: str, spec: str, separator: bytes, *, is_mapper: bool) -> "FieldSelection":
         """Parse the property `name`, such as "2,0-1:3-". Raises SpecError."""
         key, value, *_ = (*spec.split(":"), "")
-        (key_fields, _), (value_fields, rest) = _parse_fields(name, key), _parse_fields(name, value)
-        if not is_mapper and not (key_fields and (value_fields or rest is not None)):
+        key_fields, _ = _parse_fields(name, key)
+        value_fields, rest = _parse_fields(name, value)
+        has_value = bool(value_fields) or rest is not None
+        if not is_mapper and not (key_fields and has_value):
             raise SpecError(f"{name}: found {spec!r}, allowed: fields for both the key and the value, such as 0:1-")
-        return cls(is_mapper, separator, key_fields, value_fields, rest)
+        return cls(is_mapper=is_mapper, separator=separator, key=key_fields, value=value_fields, rest=rest)
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        for block in blocks:  # The mapper joins its key and value without a separator, as in Hadoop.
-            lines = block.replace(INTERNAL_SEPARATOR, b"" if self.is_mapper else self.separator).split(b"\n")
+        separator = self.separator
+        if self.is_mapper:  # The mapper joins its key and value without a separator, as in Hadoop.
+            separator = b""
+        for block in blocks:
+            lines = block.replace(INTERNAL_SEPARATOR, separator).split(b"\n")
             yield b"".join(map(self._select, lines[:-1]))
 
     def _select(self, line: bytes) -> bytes:
@@ -127,7 +139,9 @@ class FieldSelection(msgspec.Struct, frozen=True):
             return [fields[number] if number < len(fields) else b"" for number in numbers]
 
         key = pick(self.key)
-        value = pick(self.value) + ([] if self.rest is None else fields[self.rest :])
+        value = pick(self.value)
+        if self.rest is not None:
+            value += fields[self.rest :]
         if not self.key:
             key = value
             value = []
@@ -136,13 +150,17 @@ class FieldSelection(msgspec.Struct, frozen=True):
 
 def _parse_fields(name: str, spec: str) -> tuple[tuple[int, ...], int | None]:
     """Return the listed fields, and the start of the last open range."""
-    fields = list[int]()
+    fields: list[int] = []
     rest = None
     for item in filter(None, spec.split(",")):
-        if not (match := _FIELD_RANGE.fullmatch(item)):
+        match = _FIELD_RANGE.fullmatch(item)
+        if not match:
             raise SpecError(f"{name}: found {item!r}, allowed: N, N-M or N-")
-        if match[1] or match[3]:
-            fields += range(int(match[1] or match[2] or 0), int(match[1] or match[3]) + 1)
+        single, first, last = match.groups()
+        if single:
+            fields.append(int(single))
+        elif last:
+            fields += range(int(first or 0), int(last) + 1)
         else:
-            rest = int(match[2] or 0)
+            rest = int(first or 0)
     return tuple(fields), rest

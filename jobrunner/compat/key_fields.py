@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import re
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -19,6 +19,9 @@ from jobrunner.compat.lines import cells, column_of, contents, find_separator, j
 from jobrunner.errors import SpecError
 from jobrunner.formats.lazy import arrow, np, pa, pc
 from jobrunner.functions.decorators import whole_task
+
+if TYPE_CHECKING:
+    from jobrunner.encoding.arrow import Bytes, Integers
 
 logger = logging.getLogger(__name__)
 
@@ -36,15 +39,16 @@ class KeyPart(msgspec.Struct, frozen=True):
     last_byte: int = 0
     flags: str = ""  # "n" compares numbers, and "r" reverses the order.
 
-    def locate(self, data: Any, offsets: Any, separator: bytes) -> tuple[Any, Any, Any]:
+    def locate(self, data: Bytes, offsets: Integers, separator: bytes) -> tuple[Integers, Integers, np.ndarray]:
         """Return the start and end of this part in each key, and whether the key has it."""
         starts = offsets[:-1].astype(np.int64)
         ends = offsets[1:]
 
-        def field_start(number: int) -> Any:
+        def field_start(number: int) -> Integers:
             if number == 1:
                 return starts
-            return find_separator(data, separator, starts, ends, number - 1)[0] + len(separator)
+            before, _ = find_separator(data, separator, starts, ends, number - 1)
+            return before + len(separator)
 
         first = np.minimum(field_start(self.first_field) + self.first_byte - 1, ends)
         if not self.last_field:
@@ -97,11 +101,16 @@ class Shuffling(msgspec.Struct, frozen=True):
     compared: tuple[KeyPart, ...] = ()
     hashed: tuple[KeyPart, ...] | None = None
 
-    def __call__(self, shuffle_keys: Any, reducers: int) -> Any:
+    def __call__(self, shuffle_keys: pa.Array, reducers: int) -> np.ndarray:
         """Return the reducer of each shuffle key."""
-        return (trailing_numbers(shuffle_keys) if self.compared else self._hashes(shuffle_keys)) % reducers
+        if self.compared:
+            hashes = trailing_numbers(shuffle_keys)
+        else:
+            hashes = self._hashes(shuffle_keys)
+        numbers: np.ndarray = hashes % reducers
+        return numbers
 
-    def shuffle_keys(self, keys: Any) -> Any:
+    def shuffle_keys(self, keys: pa.Array) -> pa.Array:
         """Encode a non-empty column of keys for the shuffle."""
         if not self.compared:
             return keys
@@ -114,10 +123,12 @@ class Shuffling(msgspec.Struct, frozen=True):
             else:
                 encode = _encode_texts
             column = joined(cells(is_present.astype(np.uint8)), encode(spans(data, starts, ends)))
-            encoded.append(_inverted(column, np.ones(len(keys), bool)) if "r" in part.flags else column)
+            if "r" in part.flags:
+                column = _inverted(column, np.ones(len(keys), bool))
+            encoded.append(column)
         return joined(*encoded, _encode_texts(keys), cells(self._hashes(keys).astype(">u4")))
 
-    def _hashes(self, keys: Any) -> Any:
+    def _hashes(self, keys: pa.Array) -> np.ndarray:
         """Return Java's hash of each key without the sign bit."""
         if self.hashed is None:  # Text.hashCode()
             data, offsets = contents(keys)
@@ -130,21 +141,24 @@ class Shuffling(msgspec.Struct, frozen=True):
                 offsets = offsets // 2
             hashes = _extend_hashes(np.zeros(len(keys), np.uint32), data, offsets[:-1], offsets[1:])
         else:
-            data, offsets = contents(keys if _is_utf8(keys) else _recoded(keys, "utf-8"))
+            if not _is_utf8(keys):
+                keys = _recoded(keys, "utf-8")
+            data, offsets = contents(keys)
             hashes = np.zeros(len(keys), np.uint32)
             for part in self.hashed:
                 starts, ends, _ = part.locate(data, offsets, self.separator)
                 hashes = _extend_hashes(hashes, data.view(np.int8), starts, ends)
-        return hashes & np.uint32(0x7FFFFFFF)
+        hashes &= np.uint32(0x7FFFFFFF)
+        return hashes
 
 
-def _extend_hashes(hashes: Any, units: Any, starts: Any, ends: Any) -> Any:
+def _extend_hashes(hashes: np.ndarray, units: np.ndarray, starts: Integers, ends: Integers) -> np.ndarray:
     """Apply `hash = 31 * hash + unit` modulo 2**32 for each unit of each span.
 
     31 has an inverse modulo 2**32, so a span's contribution is a difference of two prefix sums, scaled by a power.
     """
 
-    def powers(base: int) -> Any:
+    def powers(base: int) -> np.ndarray:
         factors = np.full(len(units) + 1, base, np.uint32)
         factors[0] = 1
         return np.cumprod(factors, out=factors)
@@ -153,10 +167,12 @@ def _extend_hashes(hashes: Any, units: Any, starts: Any, ends: Any) -> Any:
     sums[1:] *= units.astype(np.uint32)
     np.cumsum(sums, out=sums)
     scales = powers(31)
-    return hashes * scales[ends - starts] + (sums[ends] - sums[starts]) * scales[ends]
+    contributions = (sums[ends] - sums[starts]) * scales[ends]
+    extended: np.ndarray = hashes * scales[ends - starts] + contributions
+    return extended
 
 
-def _is_utf8(keys: Any) -> bool:
+def _is_utf8(keys: pa.Array) -> bool:
     try:
         keys.cast(pa.string())
     except pa.ArrowInvalid:
@@ -164,25 +180,32 @@ def _is_utf8(keys: Any) -> bool:
     return True
 
 
-def _recoded(keys: Any, encoding: str) -> Any:
+def _recoded(keys: pa.Array, encoding: str) -> pa.Array:
     """Convert keys as Java's Text.toString() does, which replaces undecodable bytes."""
     return arrow.binary_column([key.decode("utf-8", "replace").encode(encoding) for key in keys.to_pylist()])
 
 
-def _inverted(column: Any, rows: Any) -> Any:
+def _inverted(column: pa.Array, rows: np.ndarray) -> pa.Array:
     """Invert the bits of the selected rows, which reverses their order if none is a prefix of another."""
     data, offsets = contents(column)
-    return column_of(data ^ np.repeat(rows.astype(np.uint8) * np.uint8(255), np.diff(offsets)), offsets)
+    masks = rows.astype(np.uint8) * np.uint8(255)
+    return column_of(data ^ np.repeat(masks, np.diff(offsets)), offsets)
 
 
-def _encode_texts(texts: Any) -> Any:
+def _encode_texts(texts: pa.Array) -> pa.Array:
     """Terminate each row so that the order is preserved and no row is a prefix of another."""
     return joined(pc.replace_substring(texts, b"\0", b"\0\xff"), b"\0\0")
 
 
-def _encode_numbers(texts: Any) -> Any:
+def _encode_numbers(texts: pa.Array) -> pa.Array:
     """Encode the decimal number at the start of each row in numeric order. A row without one counts as 0."""
     sign, whole, fraction = pc.extract_regex(texts, _NUMBER).flatten()
-    signs, digits, decimals = (np.diff(contents(column)[1]) for column in (sign, whole, fraction))
-    is_negative = (signs > 0) & (digits + decimals > 0)
-    return _inverted(joined(b"\xff", cells(digits.astype(">u4")), whole, fraction, b"\0"), is_negative)
+    digits = _lengths(whole)
+    is_negative = (_lengths(sign) > 0) & (digits + _lengths(fraction) > 0)  # Minus zero is zero.
+    magnitudes = joined(b"\xff", cells(digits.astype(">u4")), whole, fraction, b"\0")
+    return _inverted(magnitudes, is_negative)
+
+
+def _lengths(column: pa.Array) -> Integers:
+    _, offsets = contents(column)
+    return np.diff(offsets)

@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.errors import TaskError
 from jobrunner.formats.lazy import arrow, np, pa, pc
+
+if TYPE_CHECKING:
+    from jobrunner.encoding.arrow import Bytes, Integers
 
 BLOCK_BYTES = 1 << 20
 # Separates key and value where no program sees them. Unlike a tab it cannot occur in a key, because it ends a line.
@@ -29,10 +32,11 @@ class Combined(bytes):
 
 def whole_lines(pieces: Iterable[bytes], line_bytes_max: int) -> Iterator[bytes]:
     """Regroup arbitrary bytes into blocks, terminating the last line if necessary. Raises TaskError."""
-    held = list[bytes]()
+    held: list[bytes] = []
     held_bytes = 0
     for piece in pieces:
-        if cut := piece.rfind(b"\n") + 1:
+        cut = piece.rfind(b"\n") + 1
+        if cut:
             yield b"".join([*held, piece[:cut]])
             held = []
             held_bytes = 0
@@ -50,7 +54,7 @@ def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
 
     The result depends only on the lines and not on how a pipe delivered them, so all attempts of a task agree.
     """
-    held = list[bytes]()
+    held: list[bytes] = []
     held_bytes = 0
     for block in blocks:
         start = 0
@@ -77,45 +81,47 @@ def with_newlines(block: bytes) -> bytes:
     return block
 
 
-def column_of(data: Any, offsets: Any) -> Any:
+def column_of(data: bytes | Bytes, offsets: list[int] | Integers) -> pa.Array:
     """Return the column whose row i is data[offsets[i]:offsets[i + 1]], without copying `data`."""
     buffers = [None, pa.py_buffer(np.ascontiguousarray(offsets, np.int32)), pa.py_buffer(data)]
     return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, buffers)
 
 
-def split_lines(block: bytes) -> Any:
+def split_lines(block: bytes) -> pa.Array:
     """Return the lines of a block as a column."""
-    ends = np.flatnonzero(np.frombuffer(block, np.uint8) == 10)
+    ends = np.flatnonzero(np.frombuffer(block, np.uint8) == ord("\n"))
     offsets = np.zeros(len(ends) + 1, np.int32)
     np.add(ends, 1, out=offsets[1:], casting="unsafe")
     return column_of(block, offsets)
 
 
-def contents(column: Any) -> tuple[Any, Any]:
+def contents(column: pa.Array) -> tuple[Bytes, Integers]:
     """Return the bytes of a column as a uint8 array, and the offsets of its rows in that array, including the end."""
     _, ends, data = column.buffers()
     offsets = np.frombuffer(ends, np.int32, len(column) + 1, 4 * column.offset)
     return np.frombuffer(data or b"", np.uint8)[offsets[0] : offsets[-1]], offsets - offsets[0]
 
 
-def block_of(column: Any) -> bytes:
+def block_of(column: pa.Array) -> bytes:
     """Concatenate the rows of a column."""
-    block: bytes = contents(column)[0].tobytes()
-    return block
+    data, _ = contents(column)
+    return data.tobytes()
 
 
-def cells(numbers: Any) -> Any:
+def cells(numbers: np.ndarray) -> pa.Array:
     """Return the bytes of each number in a numpy array as a column."""
     return column_of(numbers.view(np.uint8), np.arange(len(numbers) + 1) * numbers.itemsize)
 
 
-def trailing_numbers(column: Any) -> Any:
+def trailing_numbers(column: pa.Array) -> np.ndarray:
     """Return the last four bytes of each row as a big-endian number."""
     data, offsets = contents(column)
-    return data[offsets[1:, None] + np.arange(-4, 0)].view(">u4")[:, 0]
+    last_bytes = data[offsets[1:, None] + np.arange(-4, 0)]
+    numbers: np.ndarray = last_bytes.view(">u4")[:, 0]
+    return numbers
 
 
-def spans(data: Any, starts: Any, ends: Any) -> Any:
+def spans(data: Bytes, starts: Integers, ends: Integers) -> pa.Array:
     """Return the column whose row i is data[starts[i]:ends[i]]. The spans must be in order, and must not overlap."""
     cuts = np.empty(2 * len(starts), np.int32)
     cuts[0::2] = starts
@@ -123,19 +129,21 @@ def spans(data: Any, starts: Any, ends: Any) -> Any:
     return column_of(data, cuts).take(arrow.number_column(np.arange(0, len(cuts), 2, dtype=np.int32)))
 
 
-def unterminated(lines: Any) -> Any:
+def unterminated(lines: pa.Array) -> pa.Array:
     """Return a column of lines without their terminators."""
     data, offsets = contents(lines)
     return spans(data, offsets[:-1], offsets[1:] - 1)
 
 
-def joined(*parts: Any) -> Any:
+def joined(*parts: pa.Array | bytes) -> pa.Array:
     """Concatenate columns of equal length and constant bytes, row by row."""
     columns = [arrow.binary_scalar(part) if isinstance(part, bytes) else part for part in (*parts, b"")]
     return pc.binary_join_element_wise(*columns)
 
 
-def find_separator(data: Any, separator: bytes, starts: Any, ends: Any, count: int) -> tuple[Any, Any]:
+def find_separator(
+    data: Bytes, separator: bytes, starts: Integers, ends: Integers, count: int
+) -> tuple[Integers, np.ndarray]:
     """Return the offset of the `count`th separator in each span of `data`, and whether the span has that many.
 
     The offset is the end of the span if it has fewer.
@@ -148,7 +156,8 @@ def find_separator(data: Any, separator: bytes, starts: Any, ends: Any, count: i
     for _ in range(count):
         found = places[np.minimum(places.searchsorted(starts), len(places) - 1)]
         starts = found + len(separator)
-        if not (is_inside := starts <= ends).any():
+        is_inside = starts <= ends
+        if not is_inside.any():
             break
     return np.where(is_inside, found, ends), is_inside
 
@@ -162,13 +171,14 @@ class Fields(msgspec.Struct, frozen=True):
     separator: bytes = b"\t"
     count: int = 1
 
-    def split(self, lines: Any) -> tuple[Any, Any]:
+    def split(self, lines: pa.Array) -> tuple[pa.Array, pa.Array]:
         """Return the keys and the values of a column of lines."""
         data, offsets = contents(lines)
         starts = offsets[:-1]
         ends = offsets[1:] - 1
         cuts, _ = find_separator(data, self.separator, starts, ends, self.count)
-        return spans(data, starts, cuts), spans(data, np.minimum(cuts + len(self.separator), ends), ends)
+        value_starts = np.minimum(cuts + len(self.separator), ends)
+        return spans(data, starts, cuts), spans(data, value_starts, ends)
 
 
 INTERNAL_FIELDS = Fields(INTERNAL_SEPARATOR)
@@ -181,22 +191,27 @@ def runs_of(blocks: Iterable[bytes], fields: Fields, *, values: bool = False) ->
         firsts = _changes(lines)  # Sorted lines often repeat, so parse only the first of each series.
         distinct = lines.take(arrow.number_column(firsts))
         keys, rest = fields.split(distinct)
-        items = np.array(_to_list(joined(rest, b"\n") if values else distinct), object)
-        items = items.repeat(np.diff(firsts, append=len(lines))).tolist()
+        if values:
+            distinct = joined(rest, b"\n")
+        repeats = np.diff(firsts, append=len(lines))
+        items = np.array(_to_list(distinct), object).repeat(repeats).tolist()
         is_start = np.zeros(len(lines), bool)
-        is_start[firsts[_changes(keys)]] = is_start[::_RUN_LINES] = True
+        is_start[firsts[_changes(keys)]] = True
+        is_start[::_RUN_LINES] = True
         starts = np.flatnonzero(is_start)
-        run_keys = _to_list(joined(keys.take(arrow.number_column(firsts.searchsorted(starts, "right") - 1)), b"\n"))
+        series = firsts.searchsorted(starts, "right") - 1  # For each run, the series of its first line.
+        run_keys = _to_list(joined(keys.take(arrow.number_column(series)), b"\n"))
         bounds = [*starts.tolist(), len(lines)]
         yield from zip(run_keys, map(items.__getitem__, map(slice, bounds, bounds[1:])), strict=True)
 
 
-def _changes(column: Any) -> Any:
+def _changes(column: pa.Array) -> Integers:
     """Return the indices of the rows that differ from their predecessor, starting with 0."""
-    return np.append(0, np.flatnonzero(arrow.numbers_of(pc.not_equal(column[1:], column[:-1]))) + 1)
+    differs = arrow.numbers_of(pc.not_equal(column[1:], column[:-1]))
+    return np.append(0, np.flatnonzero(differs) + 1)
 
 
-def _to_list(lines: Any) -> list[bytes]:
+def _to_list(lines: pa.Array) -> list[bytes]:
     return block_of(lines).split(b"\n")[:-1]
 
 

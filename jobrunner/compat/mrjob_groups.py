@@ -14,6 +14,8 @@ from collections.abc import Iterator, Sized
 from itertools import chain, islice
 from typing import Any
 
+import pyarrow as pa
+
 from jobrunner.functions.reducers import Count
 from jobrunner.shuffle.kernels.columns import concat_rows, keys_of, rows_bytes, values_list
 from jobrunner.shuffle.kernels.fold import fold_rows
@@ -33,7 +35,7 @@ _VALUE_BYTES = 12
 class Grouper:
     """Groups the leading pairs of a str and an int. It also stops if the job has `printed` lines of its own."""
 
-    def __init__(self, pairs: Iterator[Any], bytes_max: int, printed: Sized) -> None:
+    def __init__(self, pairs: Iterator[tuple[Any, Any]], bytes_max: int, printed: Sized) -> None:
         self.rest = pairs
         self.is_done = False
         self._bytes_max = bytes_max
@@ -44,7 +46,10 @@ class Grouper:
         """Run the mapper for about `bytes_max`. Return its groups in the order of their keys, or None for no pairs."""
         groups = defaultdict[str, list[int]](list)
         size = 0
-        if self._has_only_ones and (counts := self._count_ones()) is not None:
+        counts = None
+        if self._has_only_ones:
+            counts = self._count_ones()
+        if counts is not None:
             size = rows_bytes(counts) + len(counts) * _GROUP_BYTES
             if self._has_only_ones or self.is_done or size >= self._bytes_max:
                 return _groups_of_ones(counts)
@@ -56,27 +61,35 @@ class Grouper:
             return None
         return ((key, groups.pop(key)) for key in sorted(groups))
 
-    def _count_ones(self) -> Any:
+    def _count_ones(self) -> pa.RecordBatch | None:
         """Return sorted rows of a key and how often it came with the value 1, or None if there are none."""
         counter = CountedKeys(self._bytes_max // 32)
         keys = KeyBuffer(0)
-        rows = list[Any]()
+        rows: list[pa.RecordBatch] = []
         size = 0
         while size < self._bytes_max and self._has_only_ones and not self.is_done:
             if some := self._read_ones():
                 keys.add(some, are_strings=True)
                 size += len(some) * _VALUE_BYTES
             if keys.bytes >= _COLUMN_BYTES:
-                rows += (counted := list(counter.add_encoded(keys.take().encoded)))
+                counted = list(counter.add_encoded(keys.take().encoded))
+                rows += counted
                 size += sum(map(rows_bytes, counted))
         if keys.bytes:
             rows += counter.add_encoded(keys.take().encoded)
-        if not (rows := [some for some in (*rows, *counter.take()) if len(some)]):
+        rows += counter.take()
+        rows = list(filter(len, rows))
+        if not rows:
             return None
-        return sort_rows(rows[0] if len(rows) == 1 else fold_rows(concat_rows(rows), Count()))
+        if len(rows) == 1:
+            return sort_rows(rows[0])
+        return sort_rows(fold_rows(concat_rows(rows), Count()))
 
     def _read_ones(self) -> list[str]:
-        keys, one, type_, str_ = list[str](), 1, type, str  # Locals are faster than built-ins.
+        keys: list[str] = []
+        one = 1
+        type_ = type  # Locals are faster than built-ins.
+        str_ = str
         for key, value in islice(self.rest, _STEP_PAIRS):
             if value is not one or type_(key) is not str_:
                 self.rest = chain([(key, value)], self.rest)
@@ -97,12 +110,14 @@ class Grouper:
                 return 0
             groups[key].append(value)
         self.is_done = key is None or bool(self._printed)
-        return (len(groups) - count) * (_GROUP_BYTES + len(key or "")) + _STEP_PAIRS * _VALUE_BYTES
+        group_bytes = _GROUP_BYTES + len(key or "")  # The last key stands for all.
+        return (len(groups) - count) * group_bytes + _STEP_PAIRS * _VALUE_BYTES
 
 
-def _groups_of_ones(counts: Any) -> Groups:
+def _groups_of_ones(counts: pa.RecordBatch) -> Groups:
     def groups(start: int) -> Groups:
         rows = counts.slice(start, _DECODED_ROWS)
-        return zip(keys_of(rows).to_list(), map([1].__mul__, values_list(rows.column("value"))), strict=True)
+        lists_of_ones = map([1].__mul__, values_list(rows.column("value")))
+        return zip(keys_of(rows).to_list(), lists_of_ones, strict=True)
 
     return chain.from_iterable(map(groups, range(0, len(counts), _DECODED_ROWS)))

@@ -13,7 +13,6 @@ import sys
 import traceback
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
-from typing import Any
 
 from mrjob.job import MRJob
 from mrjob.options import _RUNNER_OPTS
@@ -44,9 +43,11 @@ _REFUSED = {
 }
 _TASK_METHODS = ("execute", "run_mapper", "run_combiner", "run_reducer", "_wrap_protocols", "_read_input")
 _SEPARATORS = (
-    "stream.map.output.field.separator", "stream.reduce.input.field.separator", "stream.reduce.output.field.separator",
+    "stream.map.output.field.separator",
+    "stream.reduce.input.field.separator",
+    "stream.reduce.output.field.separator",
     "mapreduce.output.textoutputformat.separator",
-)  # fmt: skip
+)
 _KEY_PROPERTY = re.compile(r"^stream\.|comparator")  # These can redefine the key or its order.
 _ALL_FIELDS = str(1 << 30)
 
@@ -57,7 +58,7 @@ class _Runner(MRJobRunner):  # type: ignore[misc]
     OPT_NAMES = set(_RUNNER_OPTS)  # noqa: RUF012 - overrides mrjob's attribute
     _STEP_TYPES = frozenset({"streaming"})
 
-    def __init__(self, job: Any) -> None:
+    def __init__(self, job: MRJob) -> None:
         self.alias = job.options.runner or "inline"  # Selects the section of mrjob.conf.
         options = job._non_option_kwargs() | job._kwargs_from_switches(self.OPT_NAMES) | job._job_kwargs()
         super().__init__(steps=job._steps_desc(), **options)
@@ -126,7 +127,7 @@ def _script_errors(script: Script) -> Iterator[None]:
         raise SpecError(f"SCRIPT: {script.path}: {type(error).__name__}: {error}", traceback=trace) from error
 
 
-def _check(job: Any, output: str | None) -> None:
+def _check(job: MRJob, output: str | None) -> None:
     """Raise SpecError for a job that cannot run as it would under mrjob."""
     name = type(job).__name__
     if job.is_task():
@@ -151,11 +152,12 @@ def _check(job: Any, output: str | None) -> None:
 class _Translation:
     """Converts the steps of a job to Hadoop steps, as mrjob's `hadoop` runner does."""
 
-    def __init__(self, script: Script, job: Any, runner: _Runner, files: SideFiles) -> None:
+    def __init__(self, script: Script, job: MRJob, runner: _Runner, files: SideFiles) -> None:
         self._script = script
         self._job = job
         self._runner = runner
-        given = [name for name, value in runner._opts.items() if value and value != runner._default_opts().get(name)]
+        defaults = runner._default_opts()
+        given = [name for name, value in runner._opts.items() if value and value != defaults.get(name)]
         for name in _REFUSED.keys() & given:
             raise SpecError(f"the mrjob option {name} is not supported, and could change the result; {_REFUSED[name]}")
         self.ignored = [f"the mrjob option {name}" for name in sorted(given) if name not in _USED]
@@ -178,15 +180,21 @@ class _Translation:
         script = self._script
         directory = self._runner._working_dir_mgr
         files.add("SCRIPT", script.path)
-        for kind in ("file", "archive"):
-            for name, path in directory.name_to_path(kind).items():
-                files.add("FILES" if kind == "file" else "DIRS, ARCHIVES", path, name, is_archive=kind == "archive")
+        for name, path in directory.name_to_path("file").items():
+            files.add("FILES", path, name)
+        for name, path in directory.name_to_path("archive").items():
+            files.add("DIRS, ARCHIVES", path, name, is_archive=True)
         for path in self._runner._opts["py_files"]:
             files.add("py_files", path)
         taken = files.top_names
-        modules, _ = find_modules([], nested_code(compile(script.source, script.path, "exec", dont_inherit=True)), [])
+        code = compile(script.source, script.path, "exec", dont_inherit=True)
+        modules, _ = find_modules([], nested_code(code), [])
         for module in modules:
-            name = module.name.replace(".", "/") + (".py" if module.search is None else "/__init__.py")
+            name = module.name.replace(".", "/")
+            if module.search is None:
+                name += ".py"
+            else:
+                name += "/__init__.py"
             if module.file and name.partition("/")[0] not in taken:
                 files.add("SCRIPT", module.file, name)
         return tuple(map(os.path.basename, self._runner._opts["py_files"]))
@@ -208,22 +216,31 @@ class _Translation:
         variables = {name.replace(".", "_"): str(value) for name, value in jobconf.items()}
         combiner = self._filters(number, "combiner")
         has_plain_keys = has_reducer and not any(map(_KEY_PROPERTY.search, properties.values))
-        is_function = len(combiner) == 1 and isinstance(combiner[0], Function)
-        shortcuts = {"is_shuffled": has_plain_keys, "combiner": combiner[0] if is_function else None}
+        combine_function = None
+        if len(combiner) == 1 and isinstance(combiner[0], Function):
+            combine_function = combiner[0]
+        mapper = Stage(self._filters(number, "mapper", is_shuffled=has_plain_keys, combiner=combine_function))
+        reducer = None
+        reducers = 0
+        if has_reducer:
+            reducer = Stage(self._filters(number, "reducer"))
+            reducers = properties.integer("mapreduce.job.reduces", 0)
         return HadoopStep(
             properties=properties,
             variables=variables | {name: str(value) for name, value in self._runner._cmdenv().items()},
-            mapper=Stage(self._filters(number, "mapper", **shortcuts)),
+            mapper=mapper,
             combiner=combiner,
-            reducer=Stage(self._filters(number, "reducer")) if has_reducer else None,
-            reducers=properties.integer("mapreduce.job.reduces", 0) if has_reducer else 0,
+            reducer=reducer,
+            reducers=reducers,
             partitioner=partitioner,
             output_format=self._output_format,
             keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),
             file_scheme="file://",
         )
 
-    def _filters(self, number: int, role: str, **options: Any) -> tuple[Filter, ...]:
+    def _filters(
+        self, number: int, role: str, *, is_shuffled: bool = False, combiner: Function | None = None
+    ) -> tuple[Filter, ...]:
         description = self._runner._get_step(number)
         if role not in description:
             return ()
@@ -237,10 +254,12 @@ class _Translation:
             imports=self._imports,
             is_raw=role == "mapper" and "input_manifest" in description,
             decompresses=self._runner.alias != "inline",
-            **options,
+            is_shuffled=is_shuffled,
+            combiner=combiner,
         )
         if command := description[role].get("pre_filter"):  # grep exits with status 1 if nothing matches.
-            return Program(f"{role}_pre_filter", ("/bin/sh", "-c", command), (0, 1), splits_at_cr=False), function
+            pre_filter = Program(f"{role}_pre_filter", ("/bin/sh", "-c", command), statuses=(0, 1), splits_at_cr=False)
+            return pre_filter, function
         return (function,)
 
     def input_format(self, first: HadoopStep) -> FileInputFormat:

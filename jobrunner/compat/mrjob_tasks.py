@@ -18,7 +18,7 @@ from importlib.util import decode_source
 from itertools import chain, islice, repeat
 from operator import itemgetter
 from types import ModuleType, NoneType
-from typing import Any, BinaryIO, NoReturn, cast
+from typing import Any, BinaryIO, NoReturn, TypeVar, cast
 
 import msgspec
 from mrjob import protocol as protocols
@@ -29,16 +29,18 @@ from jobrunner.compat.workspace import Workspace
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.storage.filesystem import open_input
 
-Read = Callable[[bytes], tuple[Any, Any]]
-Write = Callable[[Any, Any], bytes]
+Pair = tuple[Any, Any]
+Read = Callable[[bytes], Pair]
+Write = Callable[[object, object], bytes]
+Item = TypeVar("Item")
 
-_NO_KEY: Any = object()
+_NO_KEY = object()
 _DECODED_BYTES = 1 << 16  # Lines are decoded in blocks that fit in the CPU cache.
 _CACHED_BYTES_MAX = 100  # Longer lines rarely repeat.
 _PAIRS_MAX = 1 << 14  # Per block of output.
 _ATOMS = frozenset({str, bytes, int, float, bool, NoneType})
 _KEYED = (protocols._KeyCachingProtocol.read, protocols.TextProtocol.read, protocols.BytesProtocol.read)
-_DECOMPRESSORS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open}
+_DECOMPRESSORS: dict[str, Callable[[BinaryIO], io.BufferedIOBase]] = {".gz": gzip.open, ".bz2": bz2.open}
 
 
 class _Started(BaseException):
@@ -46,7 +48,7 @@ class _Started(BaseException):
 
 
 @contextlib.contextmanager
-def _replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+def _replaced(owner: object, **attributes: object) -> Iterator[None]:
     before = {name: getattr(owner, name) for name in attributes}
     try:
         for name, value in attributes.items():
@@ -65,11 +67,15 @@ class Script(msgspec.Struct, frozen=True):
     job_class: str = ""
 
     @contextlib.contextmanager
-    def started(self, file: str, arguments: list[str]) -> Iterator[Any]:
+    def started(self, file: str, arguments: list[str]) -> Iterator[MRJob]:
         """Execute the script as `file` until it runs its job, and yield that MRJob. Raises SpecError."""
-        module = ModuleType("jobrunner_mrjob_script" if self.job_class else "__main__")
+        if self.job_class:
+            module = ModuleType("jobrunner_mrjob_script")
+        else:
+            module = ModuleType("__main__")
         module.__file__ = file
-        linecache.cache[self.path] = (len(self.source), None, decode_source(self.source).splitlines(True), self.path)
+        lines = decode_source(self.source).splitlines(keepends=True)
+        linecache.cache[self.path] = (len(self.source), None, lines, self.path)
         before = sys.modules.get(module.__name__)
         sys.modules[module.__name__] = module  # For pickle and inspect.
         try:
@@ -80,13 +86,13 @@ class Script(msgspec.Struct, frozen=True):
             if before is not None:
                 sys.modules[module.__name__] = before
 
-    def _execute(self, module: ModuleType) -> Any:
+    def _execute(self, module: ModuleType) -> MRJob:
         name = os.path.basename(self.path)
 
-        def execute(job: Any) -> NoReturn:
+        def execute(job: MRJob) -> NoReturn:
             raise _Started(job)
 
-        def make_runner(job: Any) -> NoReturn:
+        def make_runner(job: MRJob) -> NoReturn:
             raise SpecError(f"SCRIPT: {name} calls make_runner() itself; name the job: {name}:{type(job).__name__}")
 
         try:
@@ -97,7 +103,9 @@ class Script(msgspec.Struct, frozen=True):
                 return started.args[0]
         classes = {key: one for key, one in vars(module).items() if isinstance(one, type) and issubclass(one, MRJob)}
         own = [key for key, one in classes.items() if one.__module__ == module.__name__]
-        chosen = self.job_class or (own[0] if len(own) == 1 else "")
+        chosen = self.job_class
+        if not chosen and len(own) == 1:
+            chosen = own[0]
         if chosen not in classes:
             allowed = " or ".join(f"{name}:{key}" for key in own) or "a script with a subclass of MRJob"
             raise SpecError(f"SCRIPT: found no job {chosen or 'to run'} in {name}, allowed: {allowed}")
@@ -135,26 +143,29 @@ class Function(msgspec.Struct, frozen=True):
             pass
 
     def _grouped(
-        self, run: "_Run", pairs: Iterator[Any], workspace: Workspace
-    ) -> Generator[bytes, None, Iterator[Any]]:
+        self, run: "_Run", pairs: Iterator[Pair], workspace: Workspace
+    ) -> Generator[bytes, None, Iterator[Pair]]:
         """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest."""
         from jobrunner.compat.mrjob_groups import Grouper  # Submitters do not import pyarrow.
 
-        grouper = Grouper(pairs, 2 * workspace.task.plan.stage(workspace.task.stage).shuffle.buffer_bytes, run.printed)
+        limits = workspace.task.plan.stage(workspace.task.stage).shuffle
+        grouper = Grouper(pairs, 2 * limits.buffer_bytes, run.printed)
         while not grouper.is_done:
             with run.redirected():
                 groups = grouper.take()
+            if groups is None:
+                continue
             combiner = None
-            if groups and self.combiner:
+            if self.combiner is not None:
                 combiner = _Run(self.combiner, workspace)
-            if groups and combiner and combiner.groups_by_first_field:
+            if combiner is not None and combiner.groups_by_first_field:
                 results = combiner.call(combiner.watch((key, iter(values)) for key, values in groups))
                 yield from map(Combined, combiner.encoded(results))
-            elif groups:
+            else:
                 yield from run.encoded_groups(groups)
         return grouper.rest
 
-    def new_job(self, workspace: Workspace) -> Any:
+    def new_job(self, workspace: Workspace) -> MRJob:
         """Return a new instance of the job. The first call of an attempt enters the workspace and runs the script."""
         arguments = [f"--step-num={self.step}", f"--{self.role}", *self.arguments]
         if self.is_raw:
@@ -174,15 +185,20 @@ class Function(msgspec.Struct, frozen=True):
         return job
 
     def _local_file(self, url: str, workspace: Workspace) -> str:
-        stem, extension = os.path.splitext(name := os.path.basename(url))
+        name = os.path.basename(url)
+        stem, extension = os.path.splitext(name)
         decompress = None
         if self.decompresses:
             decompress = _DECOMPRESSORS.get(extension)
         if os.path.isabs(url) and not decompress:
             return url
-        path = os.path.join(workspace.temporary, stem if decompress else name)
+        if decompress:
+            name = stem
+        path = os.path.join(workspace.temporary, name)
         with open_input(url) as stored, open(path, "wb") as copy:
-            source = decompress(stored) if decompress else stored
+            source: BinaryIO | io.BufferedIOBase = stored
+            if decompress:
+                source = decompress(stored)
             while data := source.read(BLOCK_BYTES):
                 copy.write(data)
                 workspace.task.progress()
@@ -199,7 +215,8 @@ class _Run:
         self._stdout = _Lines()
         self._stderr = workspace.reporter()
         self.printed = self._stdout.pieces
-        self._streams = _text_stream(self._stdout, "strict"), _text_stream(self._stderr, "backslashreplace")
+        self._text_stdout = _text_stream(self._stdout, "strict")
+        self._text_stderr = _text_stream(self._stderr, "backslashreplace")
         with self.redirected():
             self._job = function.new_job(workspace)
             self._job.sandbox(_NoInput(), self._stdout, self._stderr)
@@ -210,37 +227,39 @@ class _Run:
         self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
         is_own = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
         self._calls_mapper = self._role == "mapper" and is_own and not function.is_raw
-        self._reads_text = getattr(read, "__func__", None) is protocols.TextValueProtocol.read
-        self.groups_by_first_field = self._role != "mapper" and is_own and getattr(read, "__func__", None) in _KEYED
+        read_function = getattr(read, "__func__", None)
+        self._reads_text = read_function is protocols.TextValueProtocol.read
+        self.groups_by_first_field = self._role != "mapper" and is_own and read_function in _KEYED
         self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
     def redirected(self) -> contextlib.AbstractContextManager[None]:
         """Capture what the job prints. Use it only while the job's code runs, because filters take turns."""
-        return _replaced(sys, stdout=self._streams[0], stderr=self._streams[1])
+        return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
-    def watch(self, items: Iterable[Any]) -> Iterator[Any]:
+    def watch(self, items: Iterable[Item]) -> Iterator[Item]:
         from jobrunner.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
 
         return ProgressMeter(self._task.progress).watch(items)
 
-    def results(self, blocks: Iterator[bytes]) -> Iterator[Any]:
+    def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:
         """Return the lazy results of the job's functions."""
-        blocks = (re.sub(rb"\r+\n", b"\n", block) if b"\r\n" in block else block for block in blocks)
+        blocks = map(_without_final_cr, blocks)
         if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
-            return self.call(self._decoded(groups_of(self.watch(runs_of(blocks, Fields())))))
+            groups = groups_of(self.watch(runs_of(blocks, Fields())))
+            return self.call(self._decoded(groups))
         pairs = self.watch(chain.from_iterable(map(self._pairs_of, resized(blocks, _DECODED_BYTES))))
         if self._calls_mapper:
             return self.call(pairs)
         with self.redirected():
             return self.watch(getattr(self._job, self._method)(pairs, self._step))
 
-    def _pairs_of(self, block: bytes) -> Iterator[tuple[Any, Any]]:
+    def _pairs_of(self, block: bytes) -> Iterator[Pair]:
         if self._reads_text:
             with contextlib.suppress(UnicodeDecodeError):  # The protocol reads such lines as Latin-1.
                 return zip(repeat(None), block.decode().split("\n")[:-1])
         return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would end at a StopIteration.
 
-    def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[Any, Iterator[Any]]]:
+    def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[object, Iterator[object]]]:
         if self._is_read_pure:
             decode = _Decoded(self._read).__getitem__
         else:
@@ -250,16 +269,20 @@ class _Run:
             key, first = decode(next(lines))
             yield key, chain((first,), map(value_of, map(decode, lines)))
 
-    def call(self, arguments: Iterable[tuple[Any, Any]]) -> Iterator[Any]:
+    def call(self, arguments: Iterable[Pair]) -> Iterator[Pair]:
         """Return the lazy results of the function for each key and its value or values, as mrjob's own loop would."""
 
-        def results() -> Iterator[Iterable[Any]]:
+        def results() -> Iterator[Iterable[Pair]]:
             step = self._job.steps()[self._step]
-            function, first, last = (step[self._role + suffix] for suffix in ("", "_init", "_final"))
-            yield (first and first()) or ()
+            function = step[self._role]
+            init = step[f"{self._role}_init"]
+            final = step[f"{self._role}_final"]
+            if init:
+                yield init() or ()
             for key, value in arguments:
                 yield function(key, value) or ()
-            yield (last and last()) or ()
+            if final:
+                yield final() or ()
 
         return self.watch(chain.from_iterable(results()))
 
@@ -278,16 +301,16 @@ class _Run:
 
         return resized(lines(), BLOCK_BYTES)
 
-    def encoded(self, pairs: Iterator[Any]) -> Iterator[bytes]:
+    def encoded(self, pairs: Iterator[Pair]) -> Iterator[bytes]:
         """Yield the lines of pairs, and those that the job prints in between, as blocks."""
         return whole_lines(self._pieces(pairs), self._task.plan.input.line_bytes_max)
 
-    def _pieces(self, pairs: Iterator[Any]) -> Iterator[bytes]:
+    def _pieces(self, pairs: Iterator[Pair]) -> Iterator[bytes]:
         pieces = self.printed
         write = self._write
         count = 1
-        key = None
-        while key is not _NO_KEY:
+        key: object = None
+        while key is not _NO_KEY:  # It stays _NO_KEY if there are no more pairs.
             key = _NO_KEY
             with self.redirected():
                 for key, value in islice(pairs, count):
@@ -298,8 +321,15 @@ class _Run:
             if len(block) < BLOCK_BYTES:
                 count = min(2 * count, _PAIRS_MAX)
             else:
-                count = count // 2 or 1
+                count = max(1, count // 2)
         self._stderr.finish()
+
+
+def _without_final_cr(block: bytes) -> bytes:
+    """Remove the carriage returns at the end of each line."""
+    if b"\r\n" not in block:
+        return block
+    return re.sub(rb"\r+\n", b"\n", block)
 
 
 class _Lines(io.RawIOBase):
@@ -330,18 +360,18 @@ def _text_stream(raw: io.RawIOBase, errors: str) -> io.TextIOWrapper:
     return io.TextIOWrapper(cast(BinaryIO, raw), "utf-8", errors, write_through=True)
 
 
-def _is_pure(method: Any) -> bool:
+def _is_pure(method: object) -> bool:
     """Return whether a protocol's method is mrjob's own, so that its result depends only on its arguments."""
     return type(getattr(method, "__self__", None)).__module__ == "mrjob.protocol"
 
 
-class _Decoded(dict[bytes, tuple[Any, Any]]):
+class _Decoded(dict[bytes, Pair]):
     """The pair of each line. It keeps those that cannot be modified."""
 
     def __init__(self, read: Read) -> None:
         self._read = read
 
-    def __missing__(self, line: bytes) -> tuple[Any, Any]:
+    def __missing__(self, line: bytes) -> Pair:
         pair = self._read(line)
         if type(pair[0]) in _ATOMS and type(pair[1]) in _ATOMS and len(line) <= _CACHED_BYTES_MAX:
             if len(self) >= _PAIRS_MAX:  # The lines are sorted, so old ones do not return.
@@ -354,7 +384,7 @@ class _Decoded(dict[bytes, tuple[Any, Any]]):
 # two call them directly. They are undocumented, so the protocol takes over after any error, and raises its own.
 
 
-def _is_standard_json(method: Any) -> bool:
+def _is_standard_json(method: object) -> bool:
     return type(getattr(method, "__self__", None)) is protocols.StandardJSONProtocol
 
 
@@ -363,7 +393,7 @@ def _faster_read(read: Read) -> Read:
     if not _is_standard_json(read) or scan is None:
         return read
 
-    def read_json(line: bytes) -> tuple[Any, Any]:
+    def read_json(line: bytes) -> Pair:
         try:
             text = line.decode()
             key, end = scan(text, 0)
@@ -389,13 +419,15 @@ def _faster_write(write: Write) -> Write:
     except (AttributeError, TypeError):
         return write
 
-    def write_json(key: Any, value: Any) -> bytes:
+    def write_json(key: object, value: object) -> bytes:
         try:
             if type(key) is str:
                 first = quote(key)
             else:
                 first = join(encode(key, 0))
-            return f"{first}\t{value if type(value) is int else join(encode(value, 0))}".encode()
+            if type(value) is int:
+                return f"{first}\t{value}".encode()
+            return f"{first}\t{join(encode(value, 0))}".encode()
         except Exception:
             pass
         return write(key, value)

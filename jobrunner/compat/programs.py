@@ -74,32 +74,40 @@ class _Run:
         self._timeout_s = workspace.task.plan.attempt.timeout_ms / 1000
         self._process = self._start()
         self._is_gone = False  # The whole process group has ended, so its id may be reused.
-        self._exited_at = self._rounds = 0.0  # When the exit was noticed, and how often it has been checked since.
+        self._exited_at = 0.0  # When the exit was noticed.
+        self._rounds = 0  # How often the exit has been checked since.
         self._selector = selectors.DefaultSelector()
         pipes = cast("list[IO[bytes]]", [self._process.stdin, self._process.stdout, self._process.stderr])
         for pipe in pipes:
             os.set_blocking(pipe.fileno(), False)
-            self._selector.register(pipe, selectors.EVENT_WRITE if pipe is pipes[0] else selectors.EVENT_READ)
-        self._stdin, self._stdout, _ = pipes
+        self._stdin, self._stdout, stderr = pipes
+        self._selector.register(self._stdin, selectors.EVENT_WRITE)
+        self._selector.register(self._stdout, selectors.EVENT_READ)
+        self._selector.register(stderr, selectors.EVENT_READ)
         self._capacity = min(portable.enlarge_pipe(pipe.fileno()) for pipe in pipes)
 
     def _start(self) -> "subprocess.Popen[bytes]":
         workspace = self._workspace
-        (name, *arguments) = self._program.arguments
+        name, *arguments = self._program.arguments
         environment = {**os.environ, "PWD": workspace.directory, "TMPDIR": workspace.temporary, **workspace.environment}
         workspace.make_executable(name)
         path = os.path.join(workspace.directory, name)
         if "/" not in name and not os.path.isfile(path):
-            searched = (shutil.which(name, path=each.get("PATH")) for each in (os.environ, environment))
-            path = next(filter(None, searched), path)
+            found = shutil.which(name) or shutil.which(name, path=environment.get("PATH"))
+            path = found or path
 
         def start(*command: str) -> "subprocess.Popen[bytes]":
-            pipe = subprocess.PIPE
-            hook = portable.parent_death_hook()
             return subprocess.Popen(
-                command, bufsize=0, stdin=pipe, stdout=pipe, stderr=pipe, cwd=workspace.directory, env=environment,
-                process_group=0, preexec_fn=hook,  # noqa: PLW1509 - the hook takes no locks
-            )  # fmt: skip
+                command,
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                cwd=workspace.directory,
+                env=environment,
+                process_group=0,
+                preexec_fn=portable.parent_death_hook(),  # noqa: PLW1509 - the hook takes no locks
+            )
 
         try:
             try:
@@ -135,13 +143,16 @@ class _Run:
             if ready:
                 idle_s = 0.0
             else:
-                idle_s = idle_s + time.monotonic() - started
+                idle_s += time.monotonic() - started
             moved = 0
             for pipe in ready:
                 if pipe is self._stdin:
-                    moved += (sent := self._send(unsent))
+                    sent = self._send(unsent)
+                    moved += sent
                     unsent = unsent[sent:]
-                elif not (data := os.read(pipe.fileno(), _READ_BYTES)):
+                    continue
+                data = os.read(pipe.fileno(), _READ_BYTES)
+                if not data:
                     self._close(pipe)
                 elif pipe is self._stdout:
                     moved += len(data)
@@ -185,9 +196,8 @@ class _Run:
         pipe.close()
 
     def _has_ended(self) -> bool:
-        self._is_gone = self._is_gone or (
-            self._process.poll() is not None and not portable.group_alive(self._process.pid)
-        )
+        if not self._is_gone and self._process.poll() is not None:
+            self._is_gone = not portable.group_alive(self._process.pid)
         return self._is_gone
 
     def _check(self, idle_s: float) -> None:
@@ -198,7 +208,7 @@ class _Run:
                 raise self._failure(f"hangs: it has not read or written for {self._timeout_s:g} s ({setting})")
             return
         self._exited_at = self._exited_at or time.monotonic()
-        self._rounds = self._rounds + 1
+        self._rounds += 1
         is_late = time.monotonic() - self._exited_at > min(_CHILDREN_S, self._timeout_s)
         if is_late and self._rounds > _DRAIN_ROUNDS and (self._selector.get_map() or not self._has_ended()):
             self._check_status()

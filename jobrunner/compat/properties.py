@@ -115,7 +115,8 @@ class Properties:
         return value.encode("utf-8", "surrogateescape")
 
     def integer(self, name: str, default: int, *, least: int = 1) -> int:
-        if not (value := self.text(name).strip()):
+        value = self.text(name).strip()
+        if not value:
             return default
         if not re.fullmatch(r"[+-]?[0-9]{1,19}", value) or int(value) < least:
             raise SpecError(f"{name}: found {value!r}, allowed: an integer, at least {least}")
@@ -129,20 +130,24 @@ class Properties:
 
     def require(self, name: str, *allowed: str) -> None:
         """Accept a property only if it has a value that jobrunner implements."""
-        if (value := self.text(name, allowed[0]).strip()) not in allowed:
+        value = self.text(name, allowed[0]).strip()
+        if value not in allowed:
             raise SpecError(f"{name}: found {value!r}, allowed: {' or '.join(allowed)}")
 
     def check_references(self) -> None:
         """Raise SpecError if a property of the user's own refers to a value that only Hadoop has."""
         for name, value in self.values.items():
-            for inner in () if _HADOOP.fullmatch(name) else _REFERENCE.findall(value):
+            if _HADOOP.fullmatch(name):
+                continue
+            for inner in _REFERENCE.findall(value):
                 if _OF_THE_TASK.fullmatch(inner) or _HADOOP.fullmatch(inner):
                     raise SpecError(f"{name}: found ${{{inner}}}, allowed: references to properties that the job sets")
 
     def check_unread(self) -> list[str]:
         """Return the names of Hadoop's properties that have no effect. Raises SpecError if one might have had any."""
         unread = [name for name in self.values if name not in self._read]
-        if refused := [name for name in unread if _RESULT.fullmatch(name) and not _HARMLESS.fullmatch(name)]:
+        refused = [name for name in unread if _RESULT.fullmatch(name) and not _HARMLESS.fullmatch(name)]
+        if refused:
             raise SpecError(f"{', '.join(refused)}: not supported, and could change the result; remove the property")
         return [name for name in unread if _HADOOP.fullmatch(name)]
 

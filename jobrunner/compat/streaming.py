@@ -84,13 +84,15 @@ def _read_configuration(path: str) -> list[tuple[str, str]]:
 
 def _add_files(line: CommandLine, files: SideFiles) -> None:
     for option in ("file", "files", "cacheFile", "archives", "cacheArchive"):
-        for value in line.all(option):
-            for item in [value] if option == "file" else filter(None, value.split(",")):
-                if os.path.exists(item):
-                    url, _, name = (item, "", "")
-                else:
-                    url, _, name = item.partition("#")
-                files.add(f"-{option}", plain_path(url), name, is_archive="rchive" in option)
+        items = line.all(option)
+        if option != "file":  # The others take comma-separated lists.
+            items = [item for value in items for item in value.split(",") if item]
+        for item in items:
+            url = item
+            name = ""
+            if not os.path.exists(item):
+                url, _, name = item.partition("#")
+            files.add(f"-{option}", plain_path(url), name, is_archive=option in ("archives", "cacheArchive"))
 
 
 def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
@@ -105,8 +107,9 @@ def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
         raise SpecError(f"-mapper: found no program, so the keys would be those of {kind}, which are not text; {fix}")
     if "textinputformat.record.delimiter" in properties.values:
         raise SpecError("textinputformat.record.delimiter: given without a -mapper program, allowed: with one")
-    ignores_key = bool(mapper.filters) and kind == "TextInputFormat"
-    return steps.input_format(kind, properties, separator=None if ignores_key else INTERNAL_SEPARATOR)
+    if mapper.filters and kind == "TextInputFormat":  # The mapper ignores the key.
+        return steps.input_format(kind, properties, separator=None)
+    return steps.input_format(kind, properties, separator=INTERNAL_SEPARATOR)
 
 
 class _Commands:
@@ -130,19 +133,24 @@ class _Commands:
         if role == "reducer" and (command.lower() == "aggregate" or class_name(command) == "ValueAggregatorReducer"):
             return Stage((aggregate,), is_text=False)
         if role != "combiner" and class_name(command) == "FieldSelectionMapReduce":
-            name = f"mapreduce.fieldsel.{'map' if role == 'mapper' else 'reduce'}.output.key.value.fields.spec"
+            phase = "map" if role == "mapper" else "reduce"
+            name = f"mapreduce.fieldsel.{phase}.output.key.value.fields.spec"
             separator = properties.separator("mapreduce.fieldsel.data.field.separator")
             selection = FieldSelection.parse(name, properties.text(name, "0-:"), separator, is_mapper=role == "mapper")
             return Stage((selection,), is_text=False)
         if _JAVA_CLASS.fullmatch(command):
             raise SpecError(f"-{role}: found the Java class {command}, allowed: a program; jobrunner runs no Java")
-        is_strict = properties.flag("stream.non.zero.exit.is.failure", True)
-        return Stage((Program(role, self._arguments(role, command), (0,) if is_strict else tuple(range(256))),))
+        statuses: tuple[int, ...] = (0,)
+        if not properties.flag("stream.non.zero.exit.is.failure", True):
+            statuses = tuple(range(256))
+        return Stage((Program(role, self._arguments(role, command), statuses),))
 
     def _arguments(self, role: str, command: str) -> tuple[str, ...]:
-        if not (words := split_command(command)):
+        words = split_command(command)
+        if not words:
             raise SpecError(f"-{role}: found {command!r}, allowed: a command")
-        if operators := _SHELL_WORDS.intersection(command.split()).intersection(words):
+        operators = _SHELL_WORDS.intersection(command.split(), words)
+        if operators:
             hint = "as in Hadoop, no shell runs the command; for one, write sh -c '...'"
             logger.warning("-%s: %s is passed to %s as an argument: %s", role, min(operators), words[0], hint)
         program = words[0]
@@ -151,8 +159,9 @@ class _Commands:
             if "/" in program and os.path.realpath(program) == os.path.realpath(path):
                 program = name
         for word in map(os.path.normpath, (program, *words[1:2])):  # Hadoop's local runner finds these without -file.
-            is_inside = not os.path.isabs(word) and word.partition("/")[0] not in ("..", *shipped.archives)
-            is_new = word not in shipped.files and word.partition("/")[0] not in shipped.files
+            top_name = word.partition("/")[0]
+            is_inside = not os.path.isabs(word) and top_name not in ("..", *shipped.archives)
+            is_new = word not in shipped.files and top_name not in shipped.files
             if is_inside and is_new and os.path.isfile(word) and os.path.getsize(word) <= _SCRIPT_BYTES_MAX:
                 shipped.add(f"-{role}", word, word)
         is_shipped = os.path.normpath(program).partition("/")[0] in shipped.top_names

@@ -38,7 +38,7 @@ from jobrunner.functions.decorators import whole_task
 _CHUNK_BYTES = 1 << 25  # Map output is grouped and combined in chunks of this size.
 
 
-def _pairs(keys: Any, values: Any) -> Any:
+def _pairs(keys: pa.Array, values: pa.Array) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays([keys, values], ["key", "value"])
 
 
@@ -54,10 +54,10 @@ class Shuffle(msgspec.Struct, frozen=True):
     separator: bytes | None
     shuffling: Shuffling
 
-    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[Any]:
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
         return (_pairs(*self.group(chunk)) for chunk in _chunks(blocks, workspace))
 
-    def group(self, block: bytes) -> tuple[Any, Any]:
+    def group(self, block: bytes) -> tuple[pa.Array, pa.Array]:
         """Return the distinct shuffle keys of a block, and for each a value with its lines in their order."""
         encoded = split_lines(block).dictionary_encode()  # Map output is repetitive, so parse distinct lines only.
         lines = encoded.dictionary
@@ -73,13 +73,15 @@ class Shuffle(msgspec.Struct, frozen=True):
             key_numbers = arrow.numbers_of(keys.indices)[line_numbers]
             packed = key_numbers.astype(np.int64) << 32 | np.arange(len(key_numbers))  # Faster than a stable argsort.
             packed.sort()
-            data, offsets = contents(lines.take(arrow.number_column(line_numbers[packed & 0xFFFFFFFF])))
-            blocks = column_of(data, offsets[np.append(0, np.cumsum(np.bincount(key_numbers)))])
+            order = packed & 0xFFFFFFFF
+            data, offsets = contents(lines.take(arrow.number_column(line_numbers[order])))
+            bounds = np.append(0, np.cumsum(np.bincount(key_numbers)))
+            blocks = column_of(data, offsets[bounds])
             repeats = np.ones(len(blocks), np.int64)
         return self.shuffling.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
 
 
-def _expanded(values: Any) -> Iterator[bytes]:
+def _expanded(values: pa.Array) -> Iterator[bytes]:
     """Yield the lines in a column of shuffle values, in blocks of limited size."""
     data, offsets = contents(values)
     blocks = spans(data, offsets[:-1], offsets[1:] - 4)
@@ -121,7 +123,7 @@ class Output(msgspec.Struct, frozen=True):
     fields: Fields | None = None
     separator: bytes | None = None
 
-    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[Any]:
+    def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
         for lines in map(split_lines, resized(blocks, BLOCK_BYTES)):
             if self.fields is None:
                 yield _pairs(unterminated(lines), pa.nulls(len(lines)))
@@ -133,14 +135,14 @@ class Output(msgspec.Struct, frozen=True):
                 yield _pairs(_strings(keys), _strings(values))
 
 
-def _strings(column: Any) -> Any:
+def _strings(column: pa.Array) -> pa.Array:
     try:
         return column.cast(pa.string())
     except pa.ArrowInvalid:
         return arrow.text_column([row.decode("utf-8", "surrogateescape") for row in column.to_pylist()])
 
 
-def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[Any]:
+def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
     """A sink for the input of the next step. All keys are equal, so the lines keep their order."""
     limit = workspace.task.plan.stage(workspace.task.stage).shuffle.record_bytes_max
     for block in resized(blocks, min(BLOCK_BYTES, limit // 2)):
@@ -162,13 +164,17 @@ class Pipeline(msgspec.Struct, frozen=True):
     sink: Any
     is_reduce: bool = False
 
-    def __call__(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def __call__(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         columns = (batch.columns[-1] for batch in batches if len(batch))  # An empty block would end a program's input.
-        blocks = chain.from_iterable(map(_expanded, columns)) if self.is_reduce else map(block_of, columns)
+        blocks: Iterator[bytes]
         if self.is_reduce:
-            if (first := next(blocks, None)) is None:  # Hadoop discards what a reducer prints without input.
+            blocks = chain.from_iterable(map(_expanded, columns))
+            first = next(blocks, None)
+            if first is None:  # Hadoop discards what a reducer prints without input.
                 return
             blocks = chain([first], blocks)
+        else:
+            blocks = map(block_of, columns)
         with Workspace(self.task_setup) as workspace:
             yield from self.sink(_filtered(blocks, self.filters, workspace), workspace)
             workspace.refuse_extra_output()

@@ -65,7 +65,8 @@ class Workspace(contextlib.ExitStack):
     def input_file(self) -> str:
         """The path or URL of a map task's file, as it was listed: a symbolic link is not resolved."""
         plan = self.task.plan
-        file = plan.inputs[plan.splits[plan.split_of(self.task.attempt_id)][0].file]
+        split = plan.splits[plan.split_of(self.task.attempt_id)]
+        file = plan.inputs[split[0].file]
         url: str = file.link or file.url
         if is_local(url):
             return local_path(url)
@@ -138,7 +139,8 @@ class Reporter(io.RawIOBase):
         self._prefix = prefix
         self._log = log
         self._partial = b""
-        self._tail = self._status = ""
+        self._tail = ""
+        self._status = ""
 
     def writable(self) -> bool:
         return True
@@ -168,13 +170,17 @@ class Reporter(io.RawIOBase):
         status = ""
         if self._status:
             status = f"its last status was {self._status!r:.100}; "
-        return status + (f"its stderr ends with: {self._tail.strip()}" if self._tail.strip() else "its stderr is empty")
+        tail = self._tail.strip()
+        if tail:
+            return f"{status}its stderr ends with: {tail}"
+        return f"{status}its stderr is empty"
 
     def _handle(self, line: str) -> None:
         if line.startswith(self._prefix):
             report = line[len(self._prefix) :]
             if match := _COUNTER.fullmatch(report):
-                self._task.counter(f"{match[1].lstrip()}/{match[2]}"[:NAME_CHARS_MAX]).add(int(match[3]))
+                group, name, amount = match.groups()
+                self._task.counter(f"{group.lstrip()}/{name}"[:NAME_CHARS_MAX]).add(int(amount))
                 return
             if report.startswith("status:"):
                 self._status = report.removeprefix("status:").strip()
