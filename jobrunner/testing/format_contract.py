@@ -6,6 +6,7 @@ format raises on valid data.
 
 import io
 import json
+import math
 import os
 import pickle
 import tempfile
@@ -38,7 +39,7 @@ def check_input_format(
     format: InputFormat | str,
     source: str | os.PathLike[str],
     *,
-    expected: Iterable[Any] | None = None,
+    expected: Iterable[object] | None = None,
     detects_truncation: bool = True,
 ) -> None:
     """Check an input format against a small sample. Raises AssertionError.
@@ -58,7 +59,8 @@ def check_input_format(
     records = _read(format, url)
     reused = deepcopy(format)
     _require(bool(records), f"{url} has no records, so it cannot test the format")
-    _require_same(records, records if expected is None else list(expected), "the records are not the expected ones")
+    if expected is not None:
+        _require_same(records, list(expected), "the records are not the expected ones")
     for _ in range(2):  # A task that reads several small files uses one object for all of them.
         _require_same(_read(format, url, copy=lambda _: reused), records, "a second read gives other records")
     try:
@@ -68,36 +70,39 @@ def check_input_format(
         pass
     if not isinstance(format, FileInputFormat):
         return
-    file = stat_input(url)
-    if is_splittable or (isinstance(format, LineFormat) and is_built_in(format) and format.allows_splits):
-        text_bytes = 0 if is_splittable else file.bytes  # Boundaries are then offsets in the decompressed text.
-        for offset in _offsets(file.bytes):
-            _require_same(
-                _read(format, url, [offset], text_bytes=text_bytes),
-                records,
-                f"a split boundary at byte {offset} changes the records",
-            )
-        for size in (7, 64):  # Ranges in which no record starts, and ranges that have two boundaries.
-            split = _read(
-                format, url, range(0, file.bytes, max(size, file.bytes // _OFFSETS_MAX)), text_bytes=text_bytes
-            )
-            _require_same(split, records, "small splits change the records")
+    if is_splittable:
+        _check_splits(format, url, records, text_bytes=0)
+    elif isinstance(format, LineFormat) and is_built_in(format) and format.allows_splits:
+        # Boundaries are then offsets in the decompressed text.
+        _check_splits(format, url, records, text_bytes=stat_input(url).bytes)
     if detects_truncation:
         with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
             copy = Path(directory, Path(url).name)
 
-            def read(data: bytes) -> list[Any]:
+            def read(data: bytes) -> list[object]:
                 copy.write_bytes(data)
                 return _read(format, str(copy))
 
             _check_truncation(Path(url).read_bytes(), read)
 
 
+def _check_splits(format: FileInputFormat, url: str, records: list[object], *, text_bytes: int) -> None:
+    """Check that the records do not depend on the split boundaries. For `text_bytes`, see InputFile."""
+    file_bytes = stat_input(url).bytes
+    for offset in _offsets(file_bytes):
+        found = _read(format, url, [offset], text_bytes=text_bytes)
+        _require_same(found, records, f"a split boundary at byte {offset} changes the records")
+    for size in (7, 64):  # Ranges in which no record starts, and ranges that have two boundaries.
+        boundaries = range(0, file_bytes, max(size, file_bytes // _OFFSETS_MAX))
+        found = _read(format, url, boundaries, text_bytes=text_bytes)
+        _require_same(found, records, "small splits change the records")
+
+
 def check_output_format(
     format: OutputFormat | str,
-    pairs: Iterable[tuple[Any, Any]],
+    pairs: Iterable[tuple[object, object]],
     *,
-    expected: Iterable[Any] | None = None,
+    expected: Iterable[object] | None = None,
     reader: FileInputFormat | None = None,
     detects_truncation: bool = True,
 ) -> None:
@@ -115,7 +120,9 @@ def check_output_format(
     pairs = list(pairs)
     assert isinstance(format, OutputFormat)
     _require(bool(pairs), "there are no pairs, so the format cannot be tested")
-    records = pairs if expected is None else list(expected)
+    records: Sequence[object] = pairs
+    if expected is not None:
+        records = list(expected)
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
         part = _Part(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip(0, lambda writer: None), [], "a part without pairs has records")
@@ -125,17 +132,14 @@ def check_output_format(
         _require_same(plain, records, "the part does not have the expected records")
         _require_same(reused, records, "the writer keeps values that the job modifies later")
         _require_same(columns, records, "write_columns() writes other records than write()")
-        if reader := reader or format.reader():
-            check_input_format(reader, part.path, detects_truncation=detects_truncation)
-        elif detects_truncation:
-            _check_truncation(part.path.read_bytes(), part.read)
+        part.check_as_input(detects_truncation=detects_truncation)
 
 
 def check_row_format(
     format: OutputFormat | str,
-    rows: Iterable[Any],
+    rows: Iterable[object],
     *,
-    expected: Iterable[Any] | None = None,
+    expected: Iterable[object] | None = None,
     reader: FileInputFormat | None = None,
     detects_truncation: bool = True,
 ) -> None:
@@ -153,6 +157,7 @@ def check_row_format(
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
     _require(format.writes_rows(), f"{type(format).__name__} does not implement open_rows()")
     blank = dict.fromkeys(field_names(rows))
+    records: Sequence[object]
     if expected is None:
         records = [blank | row for row in rows]
     else:
@@ -166,10 +171,7 @@ def check_row_format(
         single = part.round_trip_rows(buffer, [batch.slice(number, 1) for number in range(len(batch))])
         _require_same(part.round_trip_rows(buffer, [batch]), records, "the part does not have the expected records")
         _require_same(single, records, "several batches give other records than one")
-        if reader := reader or format.reader():
-            check_input_format(reader, part.path, detects_truncation=detects_truncation)
-        elif detects_truncation:
-            _check_truncation(part.path.read_bytes(), part.read)
+        part.check_as_input(detects_truncation=detects_truncation)
 
 
 class _Part:
@@ -182,7 +184,7 @@ class _Part:
         self._types: list[Any] = []
         self._columns: dict[str, Any] | None = None  # Set for rows.
 
-    def round_trip_rows(self, buffer: RowBuffer, batches: list[Any]) -> list[Any]:
+    def round_trip_rows(self, buffer: RowBuffer, batches: list[pa.RecordBatch]) -> list[object]:
         file = io.BytesIO()
         plan = OutputPlan("", "error", deepcopy(self._format), self._format.extension)
         with writing_rows(plan, file, buffer.file_schema()) as writer:
@@ -193,18 +195,25 @@ class _Part:
             return self.read(file.getvalue())
         return []
 
-    def round_trip(self, count: int, write: Callable[[PartWriter], None]) -> list[Any]:
+    def round_trip(self, count: int, write: Callable[[PartWriter], None]) -> list[object]:
         file = io.BytesIO()
         with writing(OutputPlan("", "error", deepcopy(self._format), self._format.extension), file) as writer:
             write(writer)
         _require(writer.records == count, f"the writer counted {writer.records} of {count} pairs")
         self._types = json.loads(writer.stats.schema or writer.stats.types or "[]")
-        # Empty files are never opened.
-        if count or file.tell():
+        if count or file.tell():  # Empty files are never opened.
             return self.read(file.getvalue())
         return []
 
-    def read(self, data: bytes) -> list[Any]:
+    def check_as_input(self, *, detects_truncation: bool) -> None:
+        """Check the part that was read last, as `check_input_format` does."""
+        reader = self._reader or self._format.reader()
+        if reader is not None:
+            check_input_format(reader, self.path, detects_truncation=detects_truncation)
+        elif detects_truncation:
+            _check_truncation(self.path.read_bytes(), self.read)
+
+    def read(self, data: bytes) -> list[object]:
         self.path.write_bytes(data)
         if self._reader is not None:
             return _read(self._reader, str(self.path))
@@ -223,21 +232,27 @@ class _Part:
         return [blank | row if type(row) is dict else row for row in rows]
 
 
-def _reusing(pairs: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+def _reusing(pairs: list[tuple[object, object]]) -> Iterator[tuple[object, object]]:
     """Yield the pairs, and clear each list or dict value once the writer asks for the next pair."""
     for key, value in deepcopy(pairs):
         yield key, value
-        if type(value) in (list, dict):
+        if type(value) is list or type(value) is dict:
             value.clear()
 
 
-def _write_columns(writer: PartWriter, pairs: list[tuple[Any, Any]]) -> None:
+def _write_columns(writer: PartWriter, pairs: list[tuple[object, object]]) -> None:
     """Write pairs as a reduce task does: as columns if they have plain types and the writer accepts them."""
     columns = list(zip(*pairs, strict=True))
-    is_plain = all(set(map(type, column)) in ({str}, {bytes}, {int}, {float}) for column in columns)
-    is_plain = is_plain and all(abs(value) < 1 << 63 for column in columns for value in column if type(value) is int)
-    if not (is_plain and writer.write_columns(*map(pa.array, columns))):
-        writer.write_pairs(pairs)
+    if all(map(_is_plain, columns)) and writer.write_columns(*map(pa.array, columns)):
+        return
+    writer.write_pairs(pairs)
+
+
+def _is_plain(column: Sequence[Any]) -> bool:
+    kinds = set(map(type, column))
+    if kinds == {int}:
+        return all(abs(value) < 1 << 63 for value in column)
+    return kinds in ({str}, {bytes}, {float})
 
 
 def _read(
@@ -267,7 +282,7 @@ def _read(
     return [record for reader in readers for records in reader for record in records]
 
 
-def _check_truncation(data: bytes, read: Callable[[bytes], list[Any]]) -> None:
+def _check_truncation(data: bytes, read: Callable[[bytes], list[object]]) -> None:
     """Check that each prefix raises, or has a prefix of the records and ends between two of them."""
     records = read(data)
     clean_ends = Counter[int]()
@@ -277,7 +292,8 @@ def _check_truncation(data: bytes, read: Callable[[bytes], list[Any]]) -> None:
         except Exception:  # Any exception fails the task.
             continue
         _require_same(some, records[: len(some)], f"truncating the file to {size} bytes changes a record")
-        clean_ends[len(some)] += not data[size - 1 : size].isspace()
+        if not data[size - 1 : size].isspace():
+            clean_ends[len(some)] += 1
         _require(
             clean_ends[len(some)] <= _BOUNDARIES_MAX,
             f"truncating the file to {size} bytes raises no error: an incomplete record is dropped",
@@ -285,7 +301,8 @@ def _check_truncation(data: bytes, read: Callable[[bytes], list[Any]]) -> None:
 
 
 def _offsets(size: int) -> range:
-    return range(1, size, -(-size // _OFFSETS_MAX) or 1)
+    step = max(1, math.ceil(size / _OFFSETS_MAX))
+    return range(1, size, step)
 
 
 def _require(condition: bool, message: str) -> None:
@@ -293,7 +310,7 @@ def _require(condition: bool, message: str) -> None:
         raise AssertionError(message)
 
 
-def _require_same(found: Sequence[Any], wanted: Sequence[Any], message: str) -> None:
+def _require_same(found: Sequence[object], wanted: Sequence[object], message: str) -> None:
     for index, (one, other) in enumerate(zip(found, wanted, strict=False)):
         if one != other and repr(one) != repr(other):  # NaN differs from itself.
             raise AssertionError(f"{message}: record {index} is {one!r:.200}, expected {other!r:.200}")
