@@ -53,7 +53,8 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
     body = msgspec.json.encode(webhook)
     if len(body) <= BYTES_MAX:
         return body
-    brief = msgspec.structs.replace(brief, params={}, command=brief.command[:_TEXT_MAX], stages=brief.stages[:10])
+    stages = [msgspec.structs.replace(stage, reruns={}) for stage in brief.stages[:10]]
+    brief = msgspec.structs.replace(brief, params={}, command=brief.command[:_TEXT_MAX], stages=stages)
     return msgspec.json.encode(msgspec.structs.replace(webhook, data=public_fields(brief)))
 
 

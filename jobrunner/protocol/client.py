@@ -135,7 +135,8 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
             if partitions.setdefault(edge.source, expected) != expected:
                 found = f"consumers that expect {partitions[edge.source]} and {expected} partitions"
                 raise SpecError(f"stage {edge.source}: found {found}, allowed: one partitioning")
-        splits += stage.tasks if stage.reads_splits else 0
+        if stage.reads_splits:
+            splits += stage.tasks
         earlier[stage.name] = stage
     for stage in stages:
         if not stage.final and stage.name not in consumed:
@@ -154,7 +155,8 @@ def _check_node(stage: StageSpec, splits_before: int) -> None:
         )
     if len(stage.edges) > EDGES_MAX or len(set(stage.edges)) < len(stage.edges):
         raise SpecError(f"stage {stage.name}: found {len(stage.edges)} edges, allowed: up to {EDGES_MAX} distinct ones")
-    if stage.first_split != (splits_before if stage.reads_splits else 0) or (kinds and stage.locations):
+    first_split = splits_before if stage.reads_splits else 0
+    if stage.first_split != first_split or (kinds and stage.locations):
         raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")
     if not OUTPUT_NAME.fullmatch(stage.output):
         raise SpecError(f"stage {stage.name}: found output {stage.output[:100]!r}, allowed: {OUTPUT_NAMES}")
@@ -220,8 +222,10 @@ class SubmitJob(Message, frozen=True):
     @property
     def blobs(self) -> tuple[Hash, ...]:
         """The blobs in the replicated state."""
-        plan = () if any(large.hash == self.plan for large in self.large_blobs) else (self.plan,)
-        return (*plan, self.code, *(stage.locations for stage in self.stages if stage.locations))
+        locations = (stage.locations for stage in self.stages if stage.locations)
+        if any(large.hash == self.plan for large in self.large_blobs):
+            return (self.code, *locations)
+        return (self.plan, self.code, *locations)
 
     def located(self, locations: Hash, position: int = 0) -> "SubmitJob":
         """Return the job with these split locations for the stage at `position`. "" removes them."""

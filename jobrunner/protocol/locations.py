@@ -83,5 +83,7 @@ def host_keys(*names: str) -> list[str]:
         key = name.strip("[]").lower()
         if key and key != "::1" and not key.startswith("127."):  # Loopback addresses identify no host.
             is_address = ":" in key or key.replace(".", "").isdecimal()
-            keys.append(key if is_address else key.partition(".")[0])
+            if not is_address:
+                key, _, _ = key.partition(".")
+            keys.append(key)
     return keys

@@ -64,7 +64,8 @@ def typed(json_type: Any, allowed: str, metavar: str = "") -> Kind:
 
     def parse(name: str, value: object) -> object:
         try:
-            return msgspec.convert(str(value) if isinstance(value, str) else value, json_type)  # Unwrap a StrEnum.
+            plain = str(value) if isinstance(value, str) else value  # Unwrap a StrEnum.
+            return msgspec.convert(plain, json_type)
         except msgspec.ValidationError:
             raise _invalid(name, value, allowed) from None
 
@@ -80,7 +81,8 @@ def integer(low: int, high: int | None = None) -> Kind:
 
 
 def choice(*names: str, metavar: str = "") -> Kind:
-    return typed(Literal[names], (" or " if len(names) == 2 else ", ").join(names), metavar or "|".join(names))
+    separator = " or " if len(names) == 2 else ", "
+    return typed(Literal[names], separator.join(names), metavar or "|".join(names))
 
 
 def parse_urls(name: str, value: object) -> tuple[str, ...]:
@@ -349,9 +351,13 @@ class CollectOptions(WriteOptions, total=False):
 @cache
 def declared(group: Any) -> dict[str, Option]:
     """Return the options of a group by name, in declaration order."""
-    hints = get_type_hints(group, include_extras=True)
-    annotated = {name: get_args(hint)[0] if get_origin(hint) is Required else hint for name, hint in hints.items()}
-    return {name: get_args(hint)[1] for name, hint in annotated.items()}
+    options = {}
+    for name, hint in get_type_hints(group, include_extras=True).items():
+        annotated = hint
+        if get_origin(hint) is Required:
+            (annotated,) = get_args(hint)
+        options[name] = get_args(annotated)[1]
+    return options
 
 
 def is_required(group: Any, name: str) -> bool:

@@ -110,7 +110,9 @@ def program_command(arguments: Sequence[str]) -> str:
     if not arguments or arguments[0] in ("", "-c"):
         return ""
     command = shlex.join(["python", shown_url(arguments[0])])
-    return _shorten(f"{command} ..." if len(arguments) > 1 else command, COMMAND_CHARS_MAX)
+    if len(arguments) > 1:
+        command += " ..."
+    return _shorten(command, COMMAND_CHARS_MAX)
 
 
 def sanitize(text: str) -> str:
@@ -215,8 +217,11 @@ def _mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
     for argument in arguments:
         if argument.startswith("--"):
             option, equals, value = argument.partition("=")
-            yield f"{option}={_mask_option(option, value)}" if equals else option
-            option = "" if equals else option
+            if equals:
+                yield f"{option}={_mask_option(option, value)}"
+                option = ""
+            else:
+                yield option
         else:
             yield _mask_option(option, argument)
             is_option = argument == "-u" or (argument.startswith("-") and _is_sure_name(argument))

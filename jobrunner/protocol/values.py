@@ -66,13 +66,22 @@ class ResourceRequest(Value, frozen=True, omit_defaults=True):
 
     def __str__(self) -> str:
         """Format for display, such as "4 cpus, 8 GiB and 1 gpu"."""
+        parts = []
         if self.milli_cpus:
-            parts = [f"{self.milli_cpus / 1000:g} cpu{'s' if self.milli_cpus != 1000 else ''}"]
-        else:
-            parts = []
-        parts += [f"{self.memory_bytes / (1 << 30):.3g} GiB"] if self.memory_bytes else []
-        parts += [f"{self.gpus} gpu{'s' if self.gpus > 1 else ''}"] if self.gpus else []
-        return " and ".join([", ".join(parts[:-1]), parts[-1]] if len(parts) > 1 else parts)
+            parts.append(_amount(self.milli_cpus / 1000, "cpu"))
+        if self.memory_bytes:
+            parts.append(f"{self.memory_bytes / (1 << 30):.3g} GiB")
+        if self.gpus:
+            parts.append(_amount(self.gpus, "gpu"))
+        if len(parts) < 2:
+            return "".join(parts)
+        return f"{', '.join(parts[:-1])} and {parts[-1]}"
+
+
+def _amount(number: float, unit: str) -> str:
+    if number == 1:
+        return f"1 {unit}"
+    return f"{number:g} {unit}s"
 
 
 class Capacity(Value, frozen=True, omit_defaults=True):

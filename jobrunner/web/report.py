@@ -64,7 +64,10 @@ def _sample_failures(failed: list[dict[str, Any]], first: str | None) -> list[st
     for attempt in failed:
         alike.setdefault(attempt["message"], []).append(attempt["attempt"])
     chosen = [attempt for group in alike.values() for attempt in group[:_SIMILAR_MAX] if attempt != first]
-    return ([first] if first else []) + chosen[: LOGS_MAX - 1]
+    others = chosen[: LOGS_MAX - 1]
+    if first:
+        return [first, *others]
+    return others
 
 
 def make_page(responses: dict[str, Any], job: str, made_at: str) -> str:
@@ -75,9 +78,8 @@ def make_page(responses: dict[str, Any], job: str, made_at: str) -> str:
     style = files["page.css"]
     hashes = f"{_hash(script)} {_hash(plot)}"
     policy = f"default-src 'none'; script-src {hashes}; style-src {_hash(style)}; img-src data:; base-uri 'none'"
-    data = json.dumps(responses, separators=(",", ":")).replace(
-        "<", "\\u003c"
-    )  # Data must not close the script element.
+    data = json.dumps(responses, separators=(",", ":"))
+    data = data.replace("<", "\\u003c")  # Data must not close the script element.
     name = html.escape(responses[f"jobs/{job}"]["name"])
     return f"""<!doctype html>
 <html lang="en">

@@ -53,7 +53,9 @@ def make_display(stream: TextIO | None = None) -> Display:
     """Return a display for `stream`, which defaults to stderr."""
     stream = stream or sys.stderr
     can_draw = stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
-    return SafeDisplay(LiveDisplay() if can_draw else PlainDisplay(stream), stream)
+    if can_draw:
+        return SafeDisplay(LiveDisplay(), stream)
+    return SafeDisplay(PlainDisplay(stream), stream)
 
 
 class SafeDisplay:
@@ -221,7 +223,8 @@ class IdleSlotsHint:
             tasks = sum(stage.tasks for stage in readers)
             slots = min(self._slots(), status.slots_max or sys.maxsize)
             if 2 * tasks <= slots:
-                found = f"{tasks} map task{'s' * (tasks > 1)} for {slots} slots"
+                noun = "map task" if tasks == 1 else "map tasks"
+                found = f"{tasks} {noun} for {slots} slots"
                 self._show(f"jobrunner: this job has {found}; to use all slots, run it with --mappers {slots}")
 
     def __enter__(self) -> Self:
@@ -282,7 +285,10 @@ def reading_hint(url: str, format: OutputFormat) -> str:
         output = open_output(url)
     except JobrunnerError:  # Only the workers may be able to read it.
         return hint
-    parts = f"{url}{'/main' if len(output.manifest.outputs) > 1 else ''}{'/*' * len(format.partitioning())}/part-*"
+    parts = url
+    if len(output.manifest.outputs) > 1:
+        parts += "/main"
+    parts += "/*" * len(format.partitioning()) + "/part-*"
     if output.columns is None:
         return format.reading_hint(parts)
     return format.row_reading_hint(parts)
@@ -299,9 +305,8 @@ def print_result(url: str, format: OutputFormat) -> None:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
             is_json = not format.writes_rows() or not (format.shares_schema or format.partitioning())
-            if format.is_text and (output.columns is None or is_json):
-                records = None
-            else:
+            is_printable = format.is_text and (output.columns is None or is_json)
+            if not is_printable:
                 records = iter(output)
         if records is None:
             stdout.writelines(block for part in output.parts for block in output.blocks(part))

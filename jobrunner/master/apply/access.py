@@ -14,7 +14,7 @@ aborts the job (see leader/access_watch.py).
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 
 import msgspec
 
@@ -62,8 +62,11 @@ def checked_paths(job: JobRecord, kind: TaskKind) -> int:
     """
     if kind in COMMIT_KINDS and kind != TaskKind.SETUP:
         return OUTPUT
-    inputs = enumerate(_inputs(job), 1)
-    return OUTPUT | sum(1 << n for n, one in inputs if kind != TaskKind.SETUP or "://" not in one.url)
+    paths = OUTPUT
+    for number, one in enumerate(_inputs(job), 1):
+        if kind != TaskKind.SETUP or "://" not in one.url:
+            paths |= 1 << number
+    return paths
 
 
 def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_first: bool) -> int:
@@ -71,9 +74,12 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
     worker = job.exclusions.denied.get(session)
     if worker is not None and worker.may_retry:
         return checked_paths(job, kind)
-    if is_first or kind in COMMIT_KINDS:
-        return checked_paths(job, kind) & ~(worker.paths if worker else 0)
-    return 0
+    if not is_first and kind not in COMMIT_KINDS:
+        return 0
+    paths = checked_paths(job, kind)
+    if worker is not None:
+        paths &= ~worker.paths
+    return paths
 
 
 def _confirmed(job: JobRecord) -> int:
@@ -81,7 +87,9 @@ def _confirmed(job: JobRecord) -> int:
     if any(stage.ends.get(EndCause.DONE) for stage in job.split_stages):
         return checked_paths(job, TaskKind.MAP)
     is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
-    return job.exclusions.confirmed | (checked_paths(job, TaskKind.SETUP) if is_set_up else 0)
+    if is_set_up:
+        return job.exclusions.confirmed | checked_paths(job, TaskKind.SETUP)
+    return job.exclusions.confirmed
 
 
 def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
@@ -92,9 +100,15 @@ def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
     unconfirmed = checked_paths(job, TaskKind.MAP) & ~_confirmed(job)
     if spec.kind == TaskKind.SETUP:
         return Requirement(OUTPUT | unconfirmed)
-    inputs = enumerate(_inputs(job), 1) if spec.reads_splits else ()
-    paths = sum(1 << number for number, one in inputs if one.first <= spec.first_split + partition < one.last)
-    return Requirement(paths | unconfirmed | (OUTPUT if spec.final else 0), bool(spec.edges), not spec.final)
+    paths = unconfirmed
+    if spec.reads_splits:
+        split = spec.first_split + partition
+        for number, one in enumerate(_inputs(job), 1):
+            if one.first <= split < one.last:
+                paths |= 1 << number
+    if spec.final:
+        paths |= OUTPUT
+    return Requirement(paths, fetches=bool(spec.edges), serves=not spec.final)
 
 
 def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> bool:
@@ -111,9 +125,11 @@ def barred_workers(job: JobRecord, stage: Stage, partition: int) -> set[SessionI
 
 def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
     """Return the next partition whose requirement may differ, or the task count if there is none."""
-    inputs = _inputs(job) if stage.spec.reads_splits else ()
-    bounds = (split - stage.spec.first_split for one in inputs for split in (one.first, one.last))
-    return min(stage.spec.tasks, min((bound for bound in bounds if bound > partition), default=stage.spec.tasks))
+    spec = stage.spec
+    if not spec.reads_splits:
+        return spec.tasks
+    bounds = (split - spec.first_split for one in _inputs(job) for split in (one.first, one.last))
+    return min((bound for bound in bounds if partition < bound < spec.tasks), default=spec.tasks)
 
 
 def others_may_differ(job: JobRecord, stage: Stage, partition: int) -> bool:
@@ -167,15 +183,23 @@ def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
     """Return a requirement that no live worker meets, or None if the job is not stranded."""
     if not job.exclusions.has_any or state.sessions.all_drain():
         return None
-    open_ones = open_requirements(job)
-    return next((needed for stage, needed in open_ones if not any(eligible_workers(state, job, stage, needed))), None)
+    for stage, needed in open_requirements(job):
+        if not any(eligible_workers(state, job, stage, needed)):
+            return needed
+    return None
 
 
 # --- worker reports ---------------------------------------------------------------------------------------------------
 
 
-def deny(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, session: WorkerSession,
-         denials: Iterable[Denial]) -> bool:  # fmt: skip
+def deny(
+    state: MasterState,
+    job: JobRecord,
+    stage: Stage,
+    attempt: AttemptId,
+    session: WorkerSession,
+    denials: Iterable[Denial],
+) -> bool:
     """Record the paths that an attempt could not access. Return False if none of them belongs to the job."""
     known = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
     if not known:
@@ -359,10 +383,12 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
     if not denials or (needed.fetches and job.exclusions.cut_off):
         advice = "open the workers' ports to each other (`jobrunner worker --port`); `jobrunner doctor` tests them"
         return JobError(NO_ACCESS_ERROR, f"{problem}; {advice}")
-    attempt = denials[-1][0].attempt
+    last_worker, _ = denials[-1]
+    attempt = last_worker.attempt
     paths = {denial.path for _, denial in denials}
     differs = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
-    if differs and len(paths) == 1 and _confirmed(job) >> min(paths) & 1 and not _may_recover(state, job, needed):
+    is_one_confirmed_path = len(paths) == 1 and _confirmed(job) >> min(paths) & 1
+    if differs and is_one_confirmed_path and not _may_recover(state, job, needed):
         message = f"{problem}; inputs must not change while the job runs"
         return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
     advice = "use storage that the workers share with the submitter; `jobrunner doctor URL` tests it"
@@ -378,7 +404,8 @@ def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement)
     """List some of the workers that do not meet a requirement, each with its reason."""
     rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
-    rows += _network_rows(job) if needed.fetches or needed.serves else ()
+    if needed.fetches or needed.serves:
+        rows += _network_rows(job)
     more = ""
     if len(rows) > _NAMED_MAX:
         more = f"; and {len(rows) - _NAMED_MAX} more"
@@ -388,11 +415,11 @@ def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement)
 def describe_requirement(job: JobRecord, needed: Requirement) -> str:
     """Describe the parts of a requirement that some worker lacks, such as "access /data/out"."""
     paths = sorted({denial.path for _, denial in _denials_of(job, needed)})
+    parts = []
     if paths:
-        parts = [f"access {' and '.join(_url_of(job, path) for path in paths)}"]
-    else:
-        parts = []
-    parts += ["fetch the map output of the others"] if needed.fetches and job.exclusions.cut_off else []
+        parts.append(f"access {' and '.join(_url_of(job, path) for path in paths)}")
+    if needed.fetches and job.exclusions.cut_off:
+        parts.append("fetch the map output of the others")
     return " and ".join(parts) or "serve map output to the others"
 
 
@@ -402,7 +429,7 @@ def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
         return ()
     workers = (one for one in job.exclusions.denied.values() if not (job.cleaned_up and one.attempt.stage == _CLEANUP))
     denied = (_denied_row(job, worker, denial) for worker in workers for denial in worker.denials.values())
-    return (*islice(denied, LISTED_MAX), *islice(_network_rows(job), LISTED_MAX))[:LISTED_MAX]
+    return tuple(islice(chain(denied, _network_rows(job)), LISTED_MAX))
 
 
 def _row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
@@ -434,9 +461,14 @@ def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
 def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
     """Describe a worker that is excluded from storing the job's map output."""
     links = [(one.session, to) for one in job.exclusions.cut_off.values() for to in one.sources if to.id == source]
-    return _row(links[0][1], None, f"is unreachable from {_names([reader for reader, _ in links])}")
+    _, session = links[0]
+    readers = [reader for reader, _ in links]
+    return _row(session, None, f"is unreachable from {_names(readers)}")
 
 
 def _names(sessions: Collection[WorkerSession]) -> str:
     names = [f"worker {one.name} on {one.host.hostname} ({one.address})" for one in islice(sessions, _NAMED_MAX)]
-    return ", ".join(names) + (f" and {len(sessions) - _NAMED_MAX} more" if len(sessions) > _NAMED_MAX else "")
+    text = ", ".join(names)
+    if len(sessions) > _NAMED_MAX:
+        text += f" and {len(sessions) - _NAMED_MAX} more"
+    return text

@@ -56,7 +56,8 @@ def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapD
 def _restart_reduce_of(state: MasterState, job: JobRecord, merges: Stage, merge: int) -> None:
     reduces = job.reduces_of(merges.spec.name)
     assert reduces is not None
-    for running in reduces.attempts_of(reduces.split_of(merge)[0]):
+    partition, _, _ = reduces.split_of(merge)
+    for running in reduces.attempts_of(partition):
         state.drop_attempt(running, EndCause.LOST_INPUT, "a merge produced different output when rerun")
 
 
@@ -87,9 +88,8 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     state.event_log.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
     is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
-    counts = not (is_announced or state.sessions.is_draining(session))
     culprit = None
-    if counts:
+    if not is_announced and not state.sessions.is_draining(session):
         culprit = _count_loss(state, session, attempts)
     # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
     for running in reversed(attempts):
@@ -188,7 +188,9 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         if _is_lost_too_often(state, job, stage, attempt, kind):
             return
     readers = job.stages.get(reader.stage)
-    for running in readers.attempts_of(reader.partition) if readers is not None else ():
+    if readers is None:
+        return
+    for running in readers.attempts_of(reader.partition):
         if running.attempt == reader:
             state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_list_attempts(lost)}")
             if broken:
@@ -198,13 +200,15 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
 
 def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
     """Move the map output of a job off the workers that its readers cannot reach."""
-    for id in job.exclusions.unreachable if job.phase == JobPhase.RUNNING else ():
+    if job.phase != JobPhase.RUNNING:
+        return
+    for id in job.exclusions.unreachable:
         worker = state.describe_worker(id)
         reason = f"it {access.unreachable_row(job, id).reason}"
         for running in reversed(list(state.assigned.by_session[id].values())):
-            stage = None
-            if running.attempt.job == job.submit.job:
-                stage = job.stages.get(running.attempt.stage)
+            if running.attempt.job != job.submit.job:
+                continue
+            stage = job.stages.get(running.attempt.stage)
             if stage is not None and not stage.spec.final:
                 state.drop_attempt(running, EndCause.PREEMPTED, reason)
         for stage, count in _rerun_outputs_at(state, job, id):
@@ -227,8 +231,9 @@ def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[Jo
             continue
         for stage in job.stages.values():
             needed = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
-            merges = job.stages.get(merges_name(stage.spec.name))
-            parents = [*job.parents(stage), *filter(None, [merges])]
+            parents = job.parents(stage)
+            if (merges := job.stages.get(merges_name(stage.spec.name))) is not None:
+                parents.append(merges)
             if needed and all(stays(owner) for parent in parents for owner in parent.outputs):
                 yield job, stage, needed
 
@@ -259,7 +264,10 @@ def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt
     partition = attempt.partition
     submit = job.submit
     count = stage.corruptions[partition] = stage.corruptions.get(partition, 0) + 1
-    if count < (submit.failures_max if kind == LossKind.CORRUPT else max(submit.failures_max, submit.rules.losses_max)):
+    count_max = submit.failures_max
+    if kind != LossKind.CORRUPT:
+        count_max = max(count_max, submit.rules.losses_max)
+    if count < count_max:
         return False
     owner = state.describe_worker(SessionId(stage.owner[partition]))
     message = f"the output of map {attempt.task} was damaged or missing {count} times, last on {owner}: check its disk"

@@ -126,7 +126,9 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     id = job.submit.job
     blank = JobRecord(job.submit)
     state.locks.forget(id, list(job.stages))
-    job.stages, job.commit_stages, job.written = blank.stages, blank.commit_stages, OutputTotals()
+    job.stages = blank.stages
+    job.commit_stages = blank.commit_stages
+    job.written = OutputTotals()
     job.exclusions = blank.exclusions
     job.losses = blank.losses
     job.version += 1
@@ -265,7 +267,8 @@ def _submit(state: MasterState, command: Submit) -> Result:
     _reserve_output(state, submit)
     job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
     state.index_job(job)
-    job.add_event(state.at_ms, "submitted", cause=f"by {submit.user}" if submit.user else "")
+    cause = f"by {submit.user}" if submit.user else ""
+    job.add_event(state.at_ms, "submitted", cause=cause)
     if submit.lock_service:
         add_lock(state, submit)
     return False
@@ -298,10 +301,12 @@ def _kill(state: MasterState, command: Kill) -> Result:
         return job.state
     if job.error is None:
         job.error = JobError(KILL_ERROR, command.reason or "killed by an operator")
+    event = JobEvent.KILL
     if waits:
         stop_publication(state, job, "the job was killed")
+        event = JobEvent.PUBLISH_REFUSED
     with Containment(state, command.job):
-        state.move_job(job, JobEvent.PUBLISH_REFUSED if waits else JobEvent.KILL)
+        state.move_job(job, event)
     return job.state
 
 
@@ -375,22 +380,21 @@ def _assign(state: MasterState, command: Assign) -> Result:
         is_in_chain = after or placement.stage == _SETUP
         if stage.spec.tasks == 1 and token and is_in_chain:
             chains[placement.job, stage.spec.name, placement.session] = token
-        started += bool(token)
+        if token:
+            started += 1
     return started
 
 
 def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, Stage] | None:
     """Return the job and stage of a placement, or None if the placement is stale."""
     job = state.active.get(placement.job)
-    stage = None
-    if job is not None:
-        stage = job.stage(placement.stage)
     session = state.sessions.live.get(placement.session)
-    if job is None or stage is None or session is None or state.sessions.is_draining(session):
+    if job is None or session is None or state.sessions.is_draining(session):
         return None
-    if 0 <= placement.partition < stage.spec.tasks:
-        return (job, stage)
-    return None
+    stage = job.stage(placement.stage)
+    if stage is None or not 0 <= placement.partition < stage.spec.tasks:
+        return None
+    return job, stage
 
 
 def _speculate(state: MasterState, command: Speculate) -> Result:
@@ -406,7 +410,8 @@ def _speculate(state: MasterState, command: Speculate) -> Result:
             continue
         cause = f"attempt {running[0].attempt.attempt} is slow"
         with Containment(state, placement.job):
-            started += bool(transitions.assign(state, job, stage, placement, cause=cause))
+            if transitions.assign(state, job, stage, placement, cause=cause):
+                started += 1
     return started
 
 
@@ -419,7 +424,7 @@ def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
             verdicts.append(transitions.end_attempt(state, command.session, item))
     if not is_live and any(verdict is None for verdict in verdicts):
         raise SessionEnded(f"session {command.session} has ended")
-    return [verdict if verdict is not None else Verdict.GONE for verdict in verdicts]
+    return [verdict or Verdict.GONE for verdict in verdicts]
 
 
 def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:

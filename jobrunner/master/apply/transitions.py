@@ -81,9 +81,8 @@ def _is_narrow(job: JobRecord, stage: Stage, files: Sequence[OutputFile]) -> boo
     if any(file.schema not in ("", job.schemas.get(_output_of(stage, file), "")) for file in files):
         return True
     own = [file for file in files if file.output == stage.spec.output]
-    return (
-        is_row_schema(job.schema_of(stage)) and any(one.records for one in own) and not any(one.schema for one in own)
-    )
+    has_pairs = any(one.records for one in own) and not any(one.schema for one in own)
+    return has_pairs and is_row_schema(job.schema_of(stage))
 
 
 def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage, list[int]]]:
@@ -196,10 +195,10 @@ def commit(state: MasterState, job: JobRecord) -> bool:
 def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict | None:
     """Apply one item of a worker's report. Return None if it needs a live session and the reporter has none."""
     job = state.jobs.get(item.attempt.job)
-    stage = None
-    if job is not None:
-        stage = job.stage(item.attempt.stage)
-    if job is None or stage is None or not _was_assigned(stage, item):
+    if job is None:
+        return Verdict.GONE
+    stage = job.stage(item.attempt.stage)
+    if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
     if isinstance(item, OutputDone):
         return _seal(state, job, stage, reporter, item)
@@ -250,8 +249,16 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
     running = _finish(state, job, stage, item)
     before = job.written.bytes
     job.add_written(item.files)
-    _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes,
-              written=job.written.bytes - before)  # fmt: skip
+    _note_run(
+        state,
+        job,
+        stage,
+        running,
+        partition,
+        ran_ms=item.ran_ms,
+        read=item.read_bytes,
+        written=job.written.bytes - before,
+    )
     if not job.is_counted:
         _count(state, job, stage, reporter, item)
     _check_suspicions(state, job, stage)
@@ -325,10 +332,10 @@ def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
     The file is adopted if its task is unfinished and the recorded output, if any, is identical.
     """
     job = state.jobs.get(block.attempt.job)
-    stage = None
-    if job is not None:
-        stage = job.stages.get(block.attempt.stage)
-    if job is None or stage is None or stage.spec.final or job.phase != JobPhase.RUNNING:
+    if job is None or job.phase != JobPhase.RUNNING:
+        return False
+    stage = job.stages.get(block.attempt.stage)
+    if stage is None or stage.spec.final:
         return False
     partition = block.attempt.partition
     if not _was_assigned(stage, block):
@@ -353,8 +360,9 @@ def _record_output(
     running = _finish(state, job, stage, item)
     if isinstance(item, MapDone):
         _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes, written=item.bytes)
-    stage.record_output(partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest,
-                        bytes=item.bytes)  # fmt: skip
+    stage.record_output(
+        partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
+    )
     job.workers_used[owner] = None
     if not is_counted:
         _count(state, job, stage, owner, item)
@@ -385,7 +393,8 @@ def _end_commit_task(
     if event is None or is_late or is_forged or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
-    _note_run(state, job, stage, _finish(state, job, stage, item), 0, ran_ms=item.ran_ms)
+    running = _finish(state, job, stage, item)
+    _note_run(state, job, stage, running, 0, ran_ms=item.ran_ms)
     owner = SessionId(max(0, reporter))  # The column is unsigned.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
     if item.outcome == "refused" and job.error is None:
@@ -513,9 +522,16 @@ def _began_ms(state: MasterState, running: AssignedAttempt | None, ran_ms: int) 
 
 
 def _note_run(
-    state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt | None, partition: int,
-    *, ran_ms: int, read: int = 0, written: int = 0,
-) -> None:  # fmt: skip
+    state: MasterState,
+    job: JobRecord,
+    stage: Stage,
+    running: AssignedAttempt | None,
+    partition: int,
+    *,
+    ran_ms: int,
+    read: int = 0,
+    written: int = 0,
+) -> None:
     """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
     began_ms = _began_ms(state, running, ran_ms) - job.submitted_ms
     if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.

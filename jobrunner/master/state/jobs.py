@@ -157,7 +157,10 @@ class JobEventLog(msgspec.Struct):
             worker=worker,
             cause=cause[:CAUSE_CHARS_MAX],
         )
-        _append(self.notable if cause else self.ordinary, event, kept_max)
+        if cause:
+            _append(self.notable, event, kept_max)
+        else:
+            _append(self.ordinary, event, kept_max)
 
     def add_of_task(self, stage: StageName, partition: int, at_ms: int, what: str, *, kept_max: int) -> None:
         """Add a task event that was not caused by an attempt."""
@@ -178,13 +181,18 @@ class JobEventLog(msgspec.Struct):
     @property
     def latest_ms(self) -> int:
         """The time of the latest event other than a priority change."""
-        events = (next((event for event in reversed(events) if not event.what.startswith("priority")), None)
-                  for events in (self.ordinary, self.notable))  # fmt: skip
-        return max((event.at_ms for event in events if event is not None), default=0)
+        return max(_latest_ms(self.ordinary), _latest_ms(self.notable))
 
     def _next_number(self) -> int:
         self.count += 1
         return self.count
+
+
+def _latest_ms(events: list[HistoryEvent]) -> int:
+    for event in reversed(events):
+        if not event.what.startswith("priority"):
+            return event.at_ms
+    return 0
 
 
 def _append(events: list[HistoryEvent], event: HistoryEvent, kept_max: int) -> None:
@@ -304,9 +312,9 @@ class JobRecord(msgspec.Struct):
 
     def runs_alone(self, stage: Stage, partition: int) -> bool:
         """Return whether a task needs a worker to itself, so that another loss can be attributed to it."""
-        losses = 0
-        if self.losses:
-            losses = len(self.losses_of(stage, partition))
+        if not self.losses:
+            return False
+        losses = len(self.losses_of(stage, partition))
         return losses > 0 and losses >= min(ALONE_AFTER_LOSSES, self.submit.rules.losses_max - 1)
 
     def move(self, event: JobEvent) -> bool:
@@ -335,7 +343,9 @@ class JobRecord(msgspec.Struct):
 
     def other_schemas(self, stage: Stage) -> dict[str, str]:
         """Return the schemas of rows that a final stage may write besides its own output, by output."""
-        others = self.schemas.items() if stage.spec.final else ()
+        if not stage.spec.final:
+            return {}
+        others = self.schemas.items()
         return {name: schema for name, schema in others if name != stage.spec.output and is_row_schema(schema)}
 
     def all_sealed(self) -> bool:
@@ -429,11 +439,9 @@ class JobRecord(msgspec.Struct):
 
     def shuffle_parents(self, stage: Stage) -> list[Stage]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
-        if stage.spec.kind == TaskKind.REDUCE:
-            edges = stage.spec.edges
-        else:
-            edges = ()
-        return [self.stages[edge.source] for edge in edges if edge.kind == EdgeKind.SHUFFLE]
+        if stage.spec.kind != TaskKind.REDUCE:
+            return []
+        return [self.stages[edge.source] for edge in stage.spec.edges if edge.kind == EdgeKind.SHUFFLE]
 
     def partition_sizes(self, stage: Stage) -> PartitionSizes | None:
         """Return the sizes of a reduce stage's partitions over all its shuffle edges, or None if they are unknown."""
@@ -491,7 +499,9 @@ class JobRecord(msgspec.Struct):
             if self.lacks_lock and due in NEEDS_LOCK:
                 return []
             stage = self.commit_stages[StageName(due.value)]
-            return [stage] if stage.open_count else []
+            if not stage.open_count:
+                return []
+            return [stage]
         if self.phase != JobPhase.RUNNING:
             return []
         return [stage for stage in self.stages.values() if self.inputs_complete(stage) and self.assignable(stage) > 0]

@@ -69,7 +69,7 @@ class AttemptTotals(msgspec.Struct, array_like=True):
     """Totals for the attempts of one task kind."""
 
     ends: dict[str, int] = {}  # Count by EndCause.
-    run_times: list[int] = []  # Run time histogram of successful attempts, as in StageStatus.
+    run_times: list[int] = []  # Run time histogram of successful attempts, as in Stage.
     run_ms: int = 0  # Sum of these run times.
 
 
@@ -202,7 +202,8 @@ class AssignmentIndex:
         self._free.pop(session, None)
         self.gpus.pop(session, None)
         if shape := self._shape_of.pop(session, None):
-            self.slots_total -= shape[0]
+            slots, _ = shape
+            self.slots_total -= slots
             _decrease(self.shapes, shape, 1)
         self.waiting.pop(session, None)
         self.forgettable.pop(session, None)
@@ -371,7 +372,7 @@ class BlobTable:
 
 
 def setup_queue_of(job: JobRecord) -> SetupQueue:
-    """Return the FIFO queue ("line") in which a job waits for setup."""
+    """Return the FIFO queue in which a job waits for setup."""
     return job.submit.queue, job.submit.user, job.submit.priority
 
 
@@ -457,7 +458,10 @@ class MasterState:
         self.end_running(job, stage, running, cause)
         job.add_attempt_event(attempt, self.at_ms, cause, worker=self.describe_worker(running.session), cause=reason)
         session = self.sessions.live.get(running.session)
-        address, number = (session.address, session.name) if session is not None else ("", number)
+        address = ""
+        if session is not None:
+            address = session.address
+            number = session.name
         job.add_unsuccessful(
             AttemptInfo(
                 attempt=attempt,
@@ -508,7 +512,8 @@ class MasterState:
             return
         job.version += 1
         self.index_job(job)
-        job.add_event(self.at_ms, "cleaned up" if job.cleaned_up else job.phase, cause=job.reason())
+        what = "cleaned up" if job.cleaned_up else job.phase
+        job.add_event(self.at_ms, what, cause=job.reason())
         if not job.cleaned_up:
             self.outbox.add(job.submit.job, job.phase, self.at_ms)
         if job.phase == JobPhase.COMMITTED:
@@ -524,7 +529,7 @@ class MasterState:
             self._free_resources(job)
 
     def index_job(self, job: JobRecord) -> None:
-        """Update `active`, `queued`, `lines` and `begun` to match a job's phase."""
+        """Update `active`, `queued`, `setup_queues` and `begun` to match a job's phase."""
         id = job.submit.job
         if self.queued.pop(id, None) is not None:
             self._leave_queue(job)
@@ -566,7 +571,8 @@ class MasterState:
                 if maps.sizes is not None:
                     maps.sizes.keep_shown(stage.spec.tasks)
         self.external_locks.finish(job.submit.job)
-        job.losses, job.exclusions = {}, job.exclusions.trimmed()
+        job.losses = {}
+        job.exclusions = job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()
         for hash in job.submit.blobs:

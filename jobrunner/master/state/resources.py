@@ -74,9 +74,8 @@ def task_resource_request(
     resources = job.submit.resources
     grown = stage.memory.get(partition, 0)
     if grown:
-        resources = replace(
-            resources, memory_bytes=max(resources.memory_bytes, min(grown, largest_memory(shapes, resources)))
-        )
+        possible = min(grown, largest_memory(shapes, resources))
+        resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible))
     if job.losses and job.runs_alone(stage, partition):
         return WholeWorker(*astuple(resources))
     return resources
@@ -84,7 +83,8 @@ def task_resource_request(
 
 def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) -> int:
     """Return the memory of the largest worker that satisfies this request."""
-    return max((shape[1].memory_bytes for shape in shapes if slots_for(resources, shape)), default=0)
+    fitting = (shape for shape in shapes if slots_for(resources, shape))
+    return max((capacity.memory_bytes for _, capacity in fitting), default=0)
 
 
 def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize | None:

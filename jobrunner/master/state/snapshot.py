@@ -175,16 +175,27 @@ class SnapshotEncoder:
         sessions = state.sessions
         locks = state.locks
         return _State(
-            level=state.level, epoch=state.epoch, jobs=[self._job(id, job) for id, job in state.jobs.items()],
-            active=list(state.active), sessions=list(sessions.live.values()), by_directory=sessions.by_directory,
-            lost=sessions.lost, last_token=locks.last_token,
+            level=state.level,
+            epoch=state.epoch,
+            jobs=[self._job(id, job) for id, job in state.jobs.items()],
+            active=list(state.active),
+            sessions=list(sessions.live.values()),
+            by_directory=sessions.by_directory,
+            lost=sessions.lost,
+            last_token=locks.last_token,
             winners=[(job, stage, winners.pack()) for (job, stage), winners in locks.winners.items()],
-            paths=locks.paths, service=_service(state.service), blobs=state.blobs.whole(),
+            paths=locks.paths,
+            service=_service(state.service),
+            blobs=state.blobs.whole(),
             partial=state.blobs.partial(),
             attempts=[(session, list(tokens)) for session, tokens in state.attempts.items()],
-            ended_counts=state.ended_counts, draining=sessions.draining, event_log=state.event_log,
-            outbox=state.outbox, totals=state.totals, external_locks=state.external_locks,
-        )  # fmt: skip
+            ended_counts=state.ended_counts,
+            draining=sessions.draining,
+            event_log=state.event_log,
+            outbox=state.outbox,
+            totals=state.totals,
+            external_locks=state.external_locks,
+        )
 
     def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
         if not job.cleaned_up:
@@ -244,9 +255,13 @@ def _stage(stage: Stage) -> _Stage:
     columns = [_column_view(getattr(stage, name)) for name in _COLUMNS]
     rest: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
     return _Stage(
-        spec=stage.spec, state=memoryview(stage.state), columns=columns, running=list(stage.running.values()),
-        speculative=list(stage.speculative.values()), **rest
-    )  # fmt: skip
+        spec=stage.spec,
+        state=memoryview(stage.state),
+        columns=columns,
+        running=list(stage.running.values()),
+        speculative=list(stage.speculative.values()),
+        **rest,
+    )
 
 
 def _column_view(column: "array[int]") -> memoryview:
@@ -272,13 +287,22 @@ def _service(service: LockService) -> _Service:
         for name, lock in names.locks.items()
     ]
     return _Service(
-        limits=service.limits, clients=list(clients.live.values()), by_key=clients.by_key,
-        clients_version=clients.version, locks=locks,
+        limits=service.limits,
+        clients=list(clients.live.values()),
+        by_key=clients.by_key,
+        clients_version=clients.version,
+        locks=locks,
         of_client=[(client, list(tickets.items())) for client, tickets in names.of_client.items()],
-        delayed=names.delayed, forced=names.forced, items=list(keys.items.values()), revision=keys.revision,
-        kv_bytes=keys.bytes, keys_of_client={client: list(names) for client, names in keys.of_client.items()},
-        history=list(keys.history), history_bytes=keys.history_bytes, compacted=keys.compacted,
-    )  # fmt: skip
+        delayed=names.delayed,
+        forced=names.forced,
+        items=list(keys.items.values()),
+        revision=keys.revision,
+        kv_bytes=keys.bytes,
+        keys_of_client={client: list(names) for client, names in keys.of_client.items()},
+        history=list(keys.history),
+        history_bytes=keys.history_bytes,
+        compacted=keys.compacted,
+    )
 
 
 # --- decode -----------------------------------------------------------------------------------------------------------
@@ -314,7 +338,8 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
     """Rebuild an empty `state.assigned` from each live session's attempt tokens, given in assignment order."""
     running = {one.token: one for job in state.jobs.values() for stage in job.all_stages() for one in stage.attempts()}
     for session, tokens in attempts:
-        state.assigned.begin_session(session, state.sessions.live[session].slots, state.sessions.live[session].capacity)
+        worker = state.sessions.live[session]
+        state.assigned.begin_session(session, worker.slots, worker.capacity)
         for token in tokens:
             attempt = running[Token(token)]
             state.assigned.add(attempt, state.jobs[attempt.attempt.job].submit)
@@ -325,28 +350,42 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
 
 def _restore_job(saved: _Job) -> JobRecord:
     return JobRecord(
-        submit=saved.submit, phase=saved.phase, stages={one.spec.name: _restore_stage(one) for one in saved.stages},
-        commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages}, tally=saved.tally,
-        error=saved.error, finished_ms=saved.finished_ms, cleanup_error=saved.cleanup_error,
-        unsuccessful=saved.unsuccessful, workers_used=dict.fromkeys(saved.workers_used), version=saved.version,
+        submit=saved.submit,
+        phase=saved.phase,
+        stages={one.spec.name: _restore_stage(one) for one in saved.stages},
+        commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages},
+        tally=saved.tally,
+        error=saved.error,
+        finished_ms=saved.finished_ms,
+        cleanup_error=saved.cleanup_error,
+        unsuccessful=saved.unsuccessful,
+        workers_used=dict.fromkeys(saved.workers_used),
+        version=saved.version,
         history=JobEventLog(saved.history.ordinary, saved.history.notable, saved.history.count),
         schemas=saved.schemas,
-        has_mixed_schemas=saved.has_mixed_schemas, is_counted=saved.is_counted,
-        submitted_ms=saved.submitted_ms, unsuccessful_count=saved.unsuccessful_count, written=saved.written,
-        lacks_lock=saved.lacks_lock, exclusions=saved.exclusions, losses=saved.losses,
-    )  # fmt: skip
+        has_mixed_schemas=saved.has_mixed_schemas,
+        is_counted=saved.is_counted,
+        submitted_ms=saved.submitted_ms,
+        unsuccessful_count=saved.unsuccessful_count,
+        written=saved.written,
+        lacks_lock=saved.lacks_lock,
+        exclusions=saved.exclusions,
+        losses=saved.losses,
+    )
 
 
 def _restore_stage(saved: _Stage) -> Stage:
     rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
-    running, speculative = ({one.attempt.partition: one for one in some} for some in (saved.running, saved.speculative))
+    running = {one.attempt.partition: one for one in saved.running}
+    speculative = {one.attempt.partition: one for one in saved.speculative}
     stage = Stage(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column: array[int] = getattr(stage, name)
         column.frombytes(data)
         if sys.byteorder == "big":
             column.byteswap()
-        if len(column) != len(saved.state) * (RUN_FIELDS if name == "runs" else 1):
+        fields = RUN_FIELDS if name == "runs" else 1
+        if len(column) != len(saved.state) * fields:
             raise ValueError(f"column {name} of {saved.spec.name} has {len(column)} rows, not {len(saved.state)}")
     return stage
 
@@ -376,7 +415,8 @@ def _restore_service(service: LockService, saved: _Service) -> None:
 def _restore_names(names: NamedLocks, saved: _Service) -> None:
     for one in saved.locks:
         lock = names.locks[one.name] = NamedLock()
-        lock.holders, lock.waiters = dict(one.holders), dict(one.waiters)
+        lock.holders = dict(one.holders)
+        lock.waiters = dict(one.waiters)
         lock.delays = one.delays
         lock.job = one.job
     names.of_client = {client: dict(tickets) for client, tickets in saved.of_client}

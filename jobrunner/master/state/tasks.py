@@ -41,7 +41,9 @@ from jobrunner.protocol.values import SHOWN_MAX, AttemptSize, EndCause, SplitRul
 # The split depends only on the reported sizes and the job's SplitRule, so all masters compute the same one.
 
 SPLIT_MAX = 16  # Maximum number of split partitions per stage.
-_PARTITIONS_KEPT, _KEYS_KEPT = 256, 64  # Per stage. `add` prunes the smallest at twice these counts.
+# Per stage. `add` prunes the smallest at twice these counts.
+_PARTITIONS_KEPT = 256
+_KEYS_KEPT = 64
 _MERGES = "-parts"
 
 
@@ -89,7 +91,8 @@ class PartitionSizes(msgspec.Struct):
             for key, rows in one.keys.items():
                 total.keys[key] = total.keys.get(key, 0) + rows
         usual = [one.usual for one in parents if one.usual is not None]
-        total.usual = sum(usual) if usual else None
+        if usual:
+            total.usual = sum(usual)
         return total
 
     def _keep_largest(self, partitions: int, keys: int) -> None:
@@ -116,13 +119,18 @@ class PartitionSizes(msgspec.Struct):
         if unknown:
             rest = max(0, self.total_bytes - sum(known)) // unknown
         middle = (len(known) + unknown - 1) // 2 - unknown  # Unknown partitions count as empty.
-        return max(known[middle] if middle >= 0 else 0, rest)
+        if middle < 0:
+            return rest
+        return max(known[middle], rest)
 
     def shown(self, partitions: int, splits: dict[int, tuple[int, int]]) -> JobSkew:
         """Return the skew summary for `status`. `splits` is the result of the `splits` method."""
-        largest = [
-            ShownPartition(p, self.bytes[p], self.rows[p], splits.get(p, (0, 0))[1]) for p in self.largest()[:SHOWN_MAX]
-        ]
+        largest = []
+        for partition in self.largest()[:SHOWN_MAX]:
+            _, merges = splits.get(partition, (0, 0))
+            largest.append(
+                ShownPartition(partition, bytes=self.bytes[partition], rows=self.rows[partition], parts=merges)
+            )
         keys = [HeavyKey(key, rows) for key, rows in self._largest_keys()[:SHOWN_MAX]]
         return JobSkew(self.usual_bytes(partitions), largest, keys)
 
@@ -278,7 +286,7 @@ class Stage(msgspec.Struct):
     def next_open(self, count: int, held: Container[int] = ()) -> list[int]:
         """Return up to `count` open tasks that are not in `held`, reopened tasks first."""
         first: list[int] = []
-        for partition in _ascending(self.reopened) if self.reopened else ():
+        for partition in _ascending(self.reopened):
             if len(first) >= count:
                 break
             fitting = self.state[partition] == TaskState.OPEN and partition not in held
@@ -293,7 +301,10 @@ class Stage(msgspec.Struct):
         after = TRANSITIONS.get((before, event))
         assert after is not None, f"{self.spec.name}/{partition}: {event.name} while {before.name}"
         self.state[partition] = after
-        self.done += (after == TaskState.DONE) - (before == TaskState.DONE)
+        if after == TaskState.DONE:
+            self.done += 1
+        if before == TaskState.DONE:
+            self.done -= 1
         if event == TaskEvent.OUTPUT_LOST and self.owner[partition]:
             self._count_output(SessionId(self.owner[partition]), -1)
         if after == TaskState.OPEN and before != TaskState.OPEN:
@@ -303,10 +314,18 @@ class Stage(msgspec.Struct):
 
     def _add_rows(self, partition: int) -> None:
         """Add rows for all tasks up to `partition`."""
+        columns = (
+            self.last_attempt,
+            self.last_token,
+            self.done_attempt,
+            self.done_token,
+            self.owner,
+            self.digest,
+            self.bytes,
+        )
         for fresh in range(len(self.state), partition + 1):
             self.state.append(TaskState.OPEN)
-            for column in (self.last_attempt, self.last_token, self.done_attempt, self.done_token, self.owner,
-                           self.digest, self.bytes):  # fmt: skip
+            for column in columns:
                 column.append(0)
             self.runs.extend(_NO_RUN)
             if fresh < partition:
@@ -405,11 +424,11 @@ class Stage(msgspec.Struct):
 
     def note_run(self, partition: int, began_ms: int, ran_ms: int, read: int, written: int) -> None:
         """Record the timing of the accepted attempt and the bytes that it read and wrote."""
-        self._note(partition, began_ms, ran_ms, read + 1023 >> 10, written + 1023 >> 10)
+        self._note(partition, began_ms, ran_ms, (read + 1023) // 1024, (written + 1023) // 1024)
         self.run_ms += ran_ms
         self.run_times = self.run_times or [0] * RUN_TIMES
         power = ran_ms.bit_length()
-        self.run_times[power if power < RUN_TIMES else -1] += 1
+        self.run_times[min(power, RUN_TIMES - 1)] += 1
 
     def _note(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
         at = _RUN_BYTES * partition + _WORKER.size
@@ -429,7 +448,8 @@ class Stage(msgspec.Struct):
             self.move(partition, TaskEvent.OUTPUT_LOST)
         self.digest_sum = (self.digest_sum - self.digest[partition]) & DIGEST_MASK
         self.recorded -= 1
-        self.done_token[partition] = self.digest[partition] = 0
+        self.done_token[partition] = 0
+        self.digest[partition] = 0
         self.version += 1
 
     def outputs_at(self, session: SessionId) -> Iterator[int]:
@@ -461,6 +481,8 @@ class Stage(msgspec.Struct):
 
 def _ascending(heap: list[int]) -> Iterator[int]:
     """Yield the items of a heap in order, without changing the heap. Each item costs O(log n)."""
+    if not heap:
+        return
     edge = [(heap[0], 0)]
     while edge:
         item, index = heappop(edge)

@@ -77,7 +77,7 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
     high = 0.0
     for stage in left:
         finished = sum(stage.run_times)
-        if finished < min(FINISHED_MIN, -(-stage.spec.tasks // 2)):
+        if finished < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
             return None
         usual_ms = stage.run_ms / finished
         work_ms = usual_ms * (stage.open_count + len(stage.running) / 2) / slots
@@ -267,7 +267,8 @@ def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
 def jobs_found(state: MasterState, prefix: str) -> JobsFound:
     """Find jobs by id prefix."""
     found = [id for id in state.jobs if id.startswith(prefix)]
-    return JobsFound(found[: -_FOUND_MAX - 1 : -1], len(found))
+    found.reverse()
+    return JobsFound(found[:_FOUND_MAX], len(found))
 
 
 # --- event history ---------------------------------------------------------------------------------------------------
@@ -326,15 +327,18 @@ def _job_activity(state: MasterState, job: JobRecord) -> str:
     return str(job.state)
 
 
+def _describe_assigned(state: MasterState, assigned: AssignedAttempt) -> str:
+    text = f"attempt {assigned.attempt.attempt} is assigned to {state.describe_worker(assigned.session)}"
+    if state.assigned.follows(assigned):
+        text += f", chained after {state.assigned.by_token[assigned.after].attempt}"
+    return text
+
+
 def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
     stage = job.stage(task.stage)
     if stage is None or not 0 <= task.partition < stage.spec.tasks:
         raise UnknownTask(f"job {task.job} has no task {task.stage}/{task.partition}", job=task.job)
-    running = [
-        f"attempt {one.attempt.attempt} is assigned to {state.describe_worker(one.session)}"
-        + (f", chained after {state.assigned.by_token[one.after].attempt}" if state.assigned.follows(one) else "")
-        for one in stage.attempts_of(task.partition)
-    ]
+    running = [_describe_assigned(state, one) for one in stage.attempts_of(task.partition)]
     if running:
         return ", and ".join(running)
     if stage.state_of(task.partition) == TaskState.DONE:
@@ -407,7 +411,10 @@ def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: in
     if not job.all_sealed():
         raise Unavailable(f"job {job_id}: not every partition is sealed")
     page, more = _page(_winners_from(state, job, offset), bytes_max)
-    return Winners(page, {} if offset else job.tally.sorted_counters(), more)
+    counters = {}
+    if offset == 0:
+        counters = job.tally.sorted_counters()
+    return Winners(page, counters, more)
 
 
 def _winners_from(state: MasterState, job: JobRecord, offset: int) -> Iterator[Winner]:
@@ -438,18 +445,22 @@ def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str
 
 def outputs_needed(state: MasterState, session: SessionId) -> int:
     """Count the map outputs on a worker that a task may still read or copy, and that no checkpoint holds."""
-    return sum(
-        stage.outputs.get(session, 0) + (_outputs_moving(stage, session) if job.submit.keeps else 0)
-        for job in state.active.values()
-        if job.submit.keeps is not Keeping.CHECKPOINT
-        for stage in job.stages.values()
-        if not stage.spec.final and job.output_needed(stage.spec.name)
-    )
+    count = 0
+    for job in state.active.values():
+        if job.submit.keeps is Keeping.CHECKPOINT:
+            continue
+        for stage in job.stages.values():
+            if stage.spec.final or not job.output_needed(stage.spec.name):
+                continue
+            count += stage.outputs.get(session, 0)
+            if job.submit.keeps:
+                count += _outputs_moving(stage, session)
+    return count
 
 
 def _outputs_moving(stage: Stage, session: SessionId) -> int:
     unfinished = {at for at in (*stage.reopened, *stage.running) if stage.state_of(at) != TaskState.DONE}
-    return sum(bool(stage.done_token[at]) and stage.owner[at] == session for at in unfinished)
+    return len([at for at in unfinished if stage.done_token[at] and stage.owner[at] == session])
 
 
 def draining(state: MasterState, sessions: list[SessionId]) -> Draining:

@@ -52,7 +52,8 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
 def _short(column: "array[int]") -> "array[int]":
     """Truncate each number in the column to its low 16 bits."""
     halves = array("H", column.tobytes())
-    return halves[sys.byteorder == "big" :: 2]
+    low = 1 if sys.byteorder == "big" else 0
+    return halves[low::2]
 
 
 def _little_endian(column: "array[int]") -> bytes:
@@ -73,7 +74,8 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     cursor = request.after
     limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
     for scanned, (behind, infos) in enumerate(_AttemptWalk(state, job, request)):
-        size += len(big_integers.encode(infos)) if infos else 0
+        if infos:
+            size += len(big_integers.encode(infos))
         if scanned == SCANNED_MAX or len(page) >= limit or (page and size > bytes_max):
             return AttemptList(page, cursor, dropped)
         page += infos
@@ -132,8 +134,8 @@ class _AttemptWalk:
         """Yield a task's running attempts and its winning attempt."""
         for running in stage.attempts_of(partition):
             waits = running.token in self._state.assigned.waiting.get(running.session, ())
-            began_at = None if waits else running.at_ms
-            yield _info(running, "running", self._state.sessions.live[running.session], began_ms=began_at)
+            began_ms = None if waits else running.at_ms
+            yield _info(running, "running", self._state.sessions.live[running.session], began_ms=began_ms)
         done = self._done(stage, partition)
         if done is not None:
             session = self._state.sessions.live.get(done.session) or self._lost.get(done.session)
@@ -141,7 +143,9 @@ class _AttemptWalk:
             began_ms = self._job.submitted_ms + began
             ended_ms = began_ms + ran_ms
             info = _info(done, EndCause.DONE, session, began_ms=began_ms, ended_ms=ended_ms)
-            yield info if session else msgspec.structs.replace(info, worker_id=worker)
+            if session is None:
+                info = msgspec.structs.replace(info, worker_id=worker)
+            yield info
 
     def _done(self, stage: Stage, partition: int) -> AssignedAttempt | None:
         job = self._job.submit.job
@@ -166,10 +170,11 @@ def _info(
     began_ms: int | None,
     ended_ms: int | None = None,
 ) -> AttemptInfo:
+    address = ""
+    number = None
     if session is not None:
-        address, number = (session.address, session.name)
-    else:
-        address, number = ("", None)
+        address = session.address
+        number = session.name
     return AttemptInfo(
         attempt=one.attempt,
         token=one.token,

@@ -78,9 +78,9 @@ def wait_reason(
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
             resource = f"{resource or _slot_of(job)} on a worker that is not excluded"
-        return _blocked_by_jobs(
-            state, resource or _slot_of(job), since_ms, queue="" if resource else _full_queue(state, job)
-        )
+        if resource:
+            return _blocked_by_jobs(state, resource, since_ms)
+        return _blocked_by_jobs(state, _slot_of(job), since_ms, queue=_full_queue(state, job))
     return WaitReason(_progress(job, resource or _slot_of(job)))
 
 
@@ -236,11 +236,13 @@ def _progress(job: JobRecord, wanted: str) -> str:
             parts.append(f"{stage.spec.name}: waiting for {' and '.join(missing)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
-        text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)" if stage.speculative else ""
+        if stage.speculative:
+            text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)"
         waiting = job.assignable(stage)
         if waiting:
             text += f", {waiting} waiting for {wanted}"
-            text += f" (at most {job.submit.slots_max} at once)" if job.submit.slots_max else ""
+            if job.submit.slots_max:
+                text += f" (at most {job.submit.slots_max} at once)"
         if stage.open_count > waiting:
             text += f", {stage.open_count - waiting} waiting for merges"
         parts.append(text)

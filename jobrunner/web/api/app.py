@@ -7,8 +7,8 @@ request ──► route in rest.py ──► JSON
 import asyncio
 import gzip
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager
 
 import msgspec
 from aiohttp import web
@@ -91,10 +91,9 @@ class App:
 
     async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Handle a request, converting errors to problem responses."""
+        routes: Mapping[str, Route] = {}
         if request.path.startswith(f"{API}/"):
             routes, values = TABLE.find(request.path.removeprefix(API))
-        else:
-            routes, values = ({}, {})
         if not routes:
             return problem(404, "UnknownPath", f"there is no {request.path}")
         route = routes.get("GET" if request.method == "HEAD" else request.method)
@@ -128,7 +127,9 @@ class App:
             params = from_query(route.parameters, values, query)
 
         async def handle() -> msgspec.Struct | TextResponse | StreamResult:
-            async with nullcontext() if route.waits else self._acquire_permit():
+            if route.waits:  # It would hold a permit for a long time without using the master.
+                return await route.handler(self._source, params, caller)
+            async with self._acquire_permit():
                 return await route.handler(self._source, params, caller)
 
         if isinstance(route.response, str):
@@ -151,10 +152,9 @@ class App:
         min_index = request.headers.get(INDEX, "")
 
         async def make() -> EncodedResponse:
+            headers = {}
             if index := self._source.index():
-                headers = {INDEX: str(index)}
-            else:
-                headers = {}
+                headers[INDEX] = str(index)
             result = await handle()
             if route.created:
                 assert isinstance(result, JobStatus)
@@ -190,9 +190,8 @@ class App:
 def _text_response(kind: str, result: TextResponse) -> web.Response:
     headers = {"Cache-Control": "no-store", **result.headers}
     charset = "utf-8" if kind.startswith("text/") else None
-    response = web.Response(
-        body=result.body, content_type=kind, charset=charset, headers=headers, zlib_executor_size=0
-    )  # Compress in a thread, off the master's event loop.
+    # zlib_executor_size=0 compresses in a thread, off the master's event loop.
+    response = web.Response(body=result.body, content_type=kind, charset=charset, headers=headers, zlib_executor_size=0)
     if not isinstance(result.body, bytes) or len(result.body) >= _COMPRESS_BYTES_MIN:
         response.enable_compression()
     return response

@@ -68,10 +68,11 @@ class EventStreams:
         """
         if self.count >= STREAMS_MAX:
             raise Unavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
-        last = _LAST.fullmatch(request.headers.get("Last-Event-ID", ""))
-        batch = await self._after(
-            source, job, EventBatch([], int(last[1]), int(last[2] or 0)) if last else EventBatch([], -1)
-        )
+        received = EventBatch([], -1)
+        if last := _LAST.fullmatch(request.headers.get("Last-Event-ID", "")):
+            index, seen = last.groups("0")
+            received = EventBatch([], int(index), int(seen))
+        batch = await self._after(source, job, received)
         self.count += 1
         try:
             async with sse_response(request, sep="\n", send_timeout=_SEND_S) as stream:

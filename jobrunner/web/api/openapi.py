@@ -99,22 +99,21 @@ def _operation(table: Table, route: Route, inputs: dict[str, Any]) -> dict[str, 
         needed = [name for name in required if name in own]
         body = {"type": "object", "properties": own, "required": needed, "additionalProperties": False}
         operation["requestBody"] = {"required": bool(needed), "content": {"application/json": {"schema": body}}}
-    if not isinstance(route.response, str):
-        kind = "application/json"
-    else:
+    if isinstance(route.response, str):
         kind = route.response
-    if not isinstance(route.response, str):
-        schema = {"$ref": _REF.format(name=route.response.__name__)}
-    else:
         schema = {}
+    else:
+        kind = "application/json"
+        schema = {"$ref": _REF.format(name=route.response.__name__)}
     response = {"description": "Success.", "content": {kind: {"schema": schema}}}
+    success = "200"
     if route.created:
+        success = "201"
         response["headers"] = {
             "Location": {"schema": {"type": "string"}, "description": "URL of the created resource."}
         }
-    operation["responses"] = {"201" if route.created else "200": response} | {
-        str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _PROBLEMS
-    }
+    problems = {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _PROBLEMS}
+    operation["responses"] = {success: response, **problems}
     return operation
 
 

@@ -170,7 +170,9 @@ async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobStatu
     """
     id = parse_job_id(params.job)
     check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
-    reason = f"killed by {caller.user or 'an operator'}" + (f": {params.reason}" if params.reason else "")
+    reason = f"killed by {caller.user or 'an operator'}"
+    if params.reason:
+        reason += f": {params.reason}"
     status = await call_masters(source, KillJob(id, reason), JobStatus)
     if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
@@ -256,7 +258,10 @@ async def list_parts(source: Source, params: PartsQuery, caller: Caller) -> Part
     if status.state is not JobState.COMMITTED:
         return PartsView([], None)
     page = await call_masters(source, GetWinners(params.id, params.after, stale=not params.fresh), Winners)
-    return PartsView(part_views(page.winners), params.after + len(page.winners) if page.more else None)
+    after = None
+    if page.more:
+        after = params.after + len(page.winners)
+    return PartsView(part_views(page.winners), after)
 
 
 class ColumnsQuery(JobPath, frozen=True, kw_only=True):
@@ -401,7 +406,10 @@ async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> L
         raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
     holders = [one.token for info in found for one in info.holders if one.token and params.token in (0, one.token)]
     if not holders:
-        raise Refused(f"lock {params.name} is not held" + (f" with token {params.token}" if params.token else ""))
+        message = f"lock {params.name} is not held"
+        if params.token:
+            message += f" with token {params.token}"
+        raise Refused(message)
     for token in holders:
         await call_masters(source, ForceRelease(params.name, token, params.reason), Ack)
     return LockList(found, page.forced)

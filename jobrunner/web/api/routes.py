@@ -82,7 +82,7 @@ class Table:
 def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[str, list[str]]) -> Parameters:
     """Parse path and query parameters. Raises SpecError naming the invalid one."""
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
-    given: dict[str, Any] = dict(path)
+    given: dict[str, object] = dict(path)
     for name, texts in query.items():
         if name in path or name not in fields:
             allowed = ", ".join(name for name in fields if name not in path)
@@ -97,17 +97,20 @@ def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[s
 def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> Parameters:
     """Parse path parameters and a JSON body, treating a missing body as `{}`. Raises SpecError."""
     try:
-        given = msgspec.json.decode(body or b"{}", type=dict[str, Any])
+        given = msgspec.json.decode(body or b"{}", type=dict[str, object])
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
         raise SpecError(f"body: {error}") from None
-    if both := next((name for name in path if name in given), None):
-        raise SpecError(f"body: found {both}, which is already in the path")
+    for name in path:
+        if name in given:
+            raise SpecError(f"body: found {name}, which is already in the path")
     return _convert({**given, **path}, kind)
 
 
-def _convert(given: dict[str, Any], kind: type[Parameters]) -> Parameters:
+def _convert(given: dict[str, object], kind: type[Parameters]) -> Parameters:
     try:
         return msgspec.convert(given, kind, strict=False)  # Numbers in a path or query arrive as strings.
     except msgspec.ValidationError as error:
         text, _, location = str(error).partition(" - at `$.")
-        raise SpecError(f"{location.rstrip('`')}: {text}" if location else text) from None
+        if location:
+            text = f"{location.rstrip('`')}: {text}"
+        raise SpecError(text) from None

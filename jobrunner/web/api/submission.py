@@ -75,7 +75,10 @@ def _option_fields() -> Iterator[tuple[Any, ...]]:
         else:
             kind = option.kind.json_type
         field = name, Annotated[kind, msgspec.Meta(description=option.help)]
-        yield field if required else (*field, option.default)
+        if required:
+            yield field
+        else:
+            yield (*field, option.default)
 
 
 # The body's required `id` replaces the option `job_id`.
@@ -116,7 +119,10 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
                         return JobId(text)
                     if response.status == 400:
                         raise SpecError(text)
-                    failures.append(SpecError(text) if response.status == _WRONG_WORKER else Unavailable(text))
+                    if response.status == _WRONG_WORKER:
+                        failures.append(SpecError(text))
+                    else:
+                        failures.append(Unavailable(text))
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             failures.append(error)
     if not failures:
@@ -181,4 +187,6 @@ def _submit(config: "AgentConfig", masters: tuple[str, ...], body: SubmitBody) -
         message = " ".join(_ERROR.findall(done.stderr)) or done.stderr[-500:]
         if done.returncode != SpecError.exit_status:
             return 503, message
-        return _WRONG_WORKER if message.startswith(("input: ", "output: ")) else 400, message
+        if message.startswith(("input: ", "output: ")):
+            return _WRONG_WORKER, message
+        return 400, message

@@ -13,6 +13,7 @@ from itertools import islice
 
 import msgspec
 
+from jobrunner.ids import StageName
 from jobrunner.protocol.client import AttemptInfo, AttemptList, GetAttempts, GetColumns
 from jobrunner.protocol.status import JobStatus, TaskColumns
 from jobrunner.system.clock import parse_rfc3339
@@ -46,7 +47,7 @@ class Bar(msgspec.Struct, order=True, gc=False):
 class _StageColumns:
     """A stage's columns, with runs of rows sorted by start time."""
 
-    def __init__(self, name: str, kind: str) -> None:
+    def __init__(self, name: StageName, kind: str) -> None:
         self.name = name
         self.kind = kind
         self.columns = {column: array(code) for column, code in _TYPES.items()}
@@ -71,7 +72,7 @@ class _StageColumns:
         for value in run:
             began_ms = value >> 32
             row = value & 0xFFFFFFFF
-            if state[row] == 2:
+            if _STATES[state[row]] == "done":
                 took_ms = ran[row]
             else:
                 took_ms = max(0, now_ms - began_ms)
@@ -120,7 +121,7 @@ async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _
     tasks = 1
     rows = 0
     while rows < tasks:
-        page = await source.call(GetColumns(status.id, found.name, rows, stale=True))  # type: ignore[arg-type]
+        page = await source.call(GetColumns(status.id, found.name, rows, stale=True))
         assert isinstance(page, TaskColumns)
         if not page.columns.state:
             break
@@ -178,14 +179,24 @@ class Tracks:
             own = self._workers[bar.worker] = _WorkerTracks()
             yield _name("process_name", bar.worker, 0, f"worker {bar.worker}")
         while own.busy and own.busy[0][0] <= bar.began_ms:
-            heapq.heappush(own.free, heapq.heappop(own.busy)[1])
+            _, ended = heapq.heappop(own.busy)
+            heapq.heappush(own.free, ended)
         if not own.free:
             own.free.append(len(own.busy))
             yield _name("thread_name", bar.worker, len(own.busy), f"slot {len(own.busy)}")
         track = heapq.heappop(own.free)
         heapq.heappush(own.busy, (bar.began_ms + bar.ran_ms, track))
-        yield _BAR % (_encode(bar.name), bar.kind.encode(), bar.began_ms * 1000, bar.ran_ms * 1000, bar.worker, track,
-                      bar.state.encode(), bar.read_kib, bar.written_kib)  # fmt: skip
+        yield _BAR % (
+            _encode(bar.name),
+            bar.kind.encode(),
+            bar.began_ms * 1000,
+            bar.ran_ms * 1000,
+            bar.worker,
+            track,
+            bar.state.encode(),
+            bar.read_kib,
+            bar.written_kib,
+        )
 
 
 def _name(what: str, worker: int, track: int, name: str) -> bytes:

@@ -19,7 +19,9 @@ from jobrunner.system.clock import DurationCounts
 from jobrunner.web.api.events import STREAMS
 from jobrunner.web.monitoring.metrics import build_info, counter, durations, gauge, histogram
 
-_JOBS_BATCH, _LOCKS_BATCH = 25, 1_000  # Batch sizes between yields to the event loop.
+# Batch sizes between yields to the event loop.
+_JOBS_BATCH = 25
+_LOCKS_BATCH = 1_000
 _OTHER = "other"
 
 
@@ -71,7 +73,8 @@ async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int)
         if job.ended:
             continue
         jobs[str(job.state),] += 1
-        stalled += job.state != JobState.QUEUED and job.history.latest_ms <= stalled_before_ms
+        if job.state != JobState.QUEUED and job.history.latest_ms <= stalled_before_ms:
+            stalled += 1
         for stage in job.stages.values():
             kind = str(stage.spec.kind)
             tasks[kind, "open"] += stage.open_count
@@ -140,8 +143,11 @@ def _attempts(totals: EndedTotals) -> Iterator[Metric]:
         (str(kind), str(cause)): count for kind, one in totals.attempts.items() for cause, count in one.ends.items()
     }
     yield counter("attempts_ended", "Attempts that have ended.", ended, ("kind", "cause"))
-    times = {(str(kind),): (one.run_times, one.run_ms / 1000) for kind, one in totals.attempts.items()
-             if one.run_times and kind not in COMMIT_KINDS}  # fmt: skip
+    times = {
+        (str(kind),): (one.run_times, one.run_ms / 1000)
+        for kind, one in totals.attempts.items()
+        if one.run_times and kind not in COMMIT_KINDS
+    }
     buckets = max((len(counts) for counts, _ in times.values()), default=1)
     bounds = [2**power / 1000 for power in range(buckets - 1)]  # Bucket N counts durations below 2^N ms.
     yield histogram("attempt_duration_seconds", "Duration of successful attempts.", times, bounds, ("kind",))
@@ -161,9 +167,11 @@ def _names(totals: EndedTotals, names_max: int) -> Iterator[Metric]:
             latest = max(before, one, key=lambda each: each.ended_ms)
             found[shown, str(state)] = NameTotals(before.count + one.count, latest.ended_ms, latest.ran_ms)
     labels = ("name", "state")
-    yield counter("job_runs", "Finished jobs by name.",
-                  {of: one.count for of, one in found.items()}, labels)  # fmt: skip
-    yield gauge("job_last_end_timestamp_seconds", "End time of the last job with this name.",
-                {of: one.ended_ms / 1000 for of, one in found.items()}, labels)  # fmt: skip
-    yield gauge("job_last_duration_seconds", "Time from submission to end of the last job with this name.",
-                {of: one.ran_ms / 1000 for of, one in found.items()}, labels)  # fmt: skip
+    counts = {of: one.count for of, one in found.items()}
+    ends = {of: one.ended_ms / 1000 for of, one in found.items()}
+    lengths = {of: one.ran_ms / 1000 for of, one in found.items()}
+    yield counter("job_runs", "Finished jobs by name.", counts, labels)
+    yield gauge("job_last_end_timestamp_seconds", "End time of the last job with this name.", ends, labels)
+    yield gauge(
+        "job_last_duration_seconds", "Time from submission to end of the last job with this name.", lengths, labels
+    )

@@ -34,7 +34,9 @@ def counter(name: str, help: str, value: float | Values, labels: Sequence[str] =
 
 
 def _fill(family: GaugeMetricFamily | CounterMetricFamily, value: float | Values) -> Metric:
-    for labels, number in (value if isinstance(value, Mapping) else {(): value}).items():
+    if not isinstance(value, Mapping):
+        value = {(): value}
+    for labels, number in value.items():
         family.add_metric(labels, number)
     return family
 
@@ -61,8 +63,7 @@ def durations(name: str, help: str, values: Mapping[Any, DurationCounts], labels
 
 def build_info() -> Metric:
     values = {(jobrunner.__version__, str(LEVEL)): 1.0}
-    return gauge("build_info", "Software version and highest supported log level.", values,
-                 ("version", "level"))  # fmt: skip
+    return gauge("build_info", "Software version and highest supported log level.", values, ("version", "level"))
 
 
 class _Collected(Collector):

@@ -107,13 +107,16 @@ class FrontEnd:
 
     def _probe(self, request: web.Request) -> web.Response:
         checks = [check for check in self._health() if check.critical or request.path == "/readyz"]
-        lines = [f"{check.name}: {'ok' if check.ok else 'failed'}" for check in checks]
-        ok = all(check.ok for check in checks)
+        is_ok = all(check.ok for check in checks)
         if "verbose" in request.query:
-            shown = lines
+            lines = [f"{check.name}: {_verdict(check.ok)}" for check in checks]
         else:
-            shown = ["ok" if ok else "failed"]
-        return web.Response(status=200 if ok else 503, text="\n".join(shown) + "\n")
+            lines = [_verdict(is_ok)]
+        return web.Response(status=200 if is_ok else 503, text="\n".join(lines) + "\n")
+
+
+def _verdict(is_ok: bool) -> str:
+    return "ok" if is_ok else "failed"
 
 
 def problem(status: int, kind: str, detail: str) -> web.Response:

@@ -68,8 +68,10 @@ class MasterSource:
         return self._leader
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
-        live = self._parts.master.state.sessions.live.values() if self.settings.worker.logs_url else ()
-        return await read_log(self, info, stream, offset, [one.address for one in live])
+        addresses = []
+        if self.settings.worker.logs_url:
+            addresses = [one.address for one in self._parts.master.state.sessions.live.values()]
+        return await read_log(self, info, stream, offset, addresses)
 
     def index(self) -> int:
         return self._parts.driver.status().applied_index

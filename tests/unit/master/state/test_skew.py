@@ -11,6 +11,7 @@ from jobrunner.master.state.tasks import DIGEST_MASK, PartitionSizes, TaskState
 from jobrunner.master.views.jobs import job_list, job_status
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import ListJobs, StageSpec, SubmitJob
+from jobrunner.protocol.status import HeavyKey
 from jobrunner.protocol.values import (
     EndCause,
     KeyWeight,
@@ -121,7 +122,7 @@ def test_skew_is_reported_but_not_split_without_rule() -> None:
     assert skew is not None
     assert (skew.median_bytes, skew.partitions[0].partition, skew.partitions[0].bytes) == (400, HEAVY, 40_000)
     assert skew.partitions[0].parts == 0
-    assert skew.keys == [KeyWeight("'the'", 28)]
+    assert skew.keys == [HeavyKey("'the'", 28)]
     assert job_list(cluster.state, ListJobs()).jobs[0].skew is None
 
 
