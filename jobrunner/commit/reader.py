@@ -25,7 +25,7 @@ from jobrunner.formats.outputs import OutputFormat, StoredPart
 from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
 from jobrunner.formats.textual.lines import split_lines
 from jobrunner.ids import JobId
-from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_filesystem, open_input
 from jobrunner.storage.partition_columns import partition_types, path_columns, typed_values
@@ -133,7 +133,7 @@ class Output(msgspec.Struct, frozen=True):
         """Return the format of the parts. Raises SpecError if it is a custom format that is not available."""
         if not (parts := self.parts):
             return self.format or output_format("text")
-        format = self.format or stored_format(self.manifest.format_of(parts[0]), parts[0].name)
+        format = self.format or _format_of(self.manifest, parts[0])
         is_printed = self.columns is not None and not format.writes_rows()  # See `OutputPlan.is_printed`.
         if is_printed:
             return output_format("jsonl")
@@ -443,11 +443,23 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
         yield f"partition {partition} has no part"
 
 
+def _format_of(manifest: Manifest, part: Part) -> OutputFormat:
+    """Return the format that the manifest records for a part. Raises SpecError."""
+    entry = manifest.format_of(part)
+    if entry is None:
+        raise SpecError(f"{SUCCESS} records no format for {part.name}: pass it as open_output(url, format=...)")
+    return stored_format(entry, part.name)
+
+
 def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
     """Return False for a custom format, whose code is not run, and for the format of a newer version."""
+    if part.output == BAD_RECORDS:
+        return True
     entry = manifest.format_of(part)
+    if entry is None or entry.type not in BUILT_IN:
+        return False
     try:
-        return (entry is None or entry.type in BUILT_IN) and stored_format(entry, part.name).has_line_per_record
+        return stored_format(entry, part.name).has_line_per_record
     except SpecError:
         return False
 

@@ -52,8 +52,6 @@ ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 _NAMES = {path: name for name, path in BUILT_IN.items()}
 _UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
 _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
-# For manifests from before formats were recorded, and for the files of bad records.
-_BY_EXTENSION = {".csv": "csv", ".jsonl": "jsonl", ".parquet": "parquet", ".arrow": "arrow", ".bin": "records"}
 
 
 def input_format(value: object) -> InputFormat:
@@ -289,11 +287,8 @@ def _has_same_attributes(one: object, other: object) -> bool:
     )
 
 
-def stored_format(entry: FormatEntry | None, part_name: str) -> OutputFormat:
-    """Return the format of a part from its manifest entry, if it has one. Raises SpecError."""
-    if entry is None:
-        name = next((name for extension, name in _BY_EXTENSION.items() if extension in part_name), "text")
-        entry = FormatEntry("", name, '{"length": 1}' if name == "records" else "{}")
+def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
+    """Return the format of a part from its manifest entry. Raises SpecError."""
     options = msgspec.json.decode(entry.options)
     if entry.type in TABLES:  # Its options would name a catalog.
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")

@@ -10,21 +10,32 @@ from jobrunner.commit.directory.disk import Disk, PosixDisk
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import StorageFailed
+from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import manifest_entry
 from jobrunner.formats.textual.text import Text
 from jobrunner.ids import Token, job_id_from_number
-from jobrunner.protocol.values import BAD_RECORDS
+from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
 from jobrunner.spec.settings import OutputSection
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 
+_TEXT = Text()
+
 
 def make_plan(
-    number: int, url: str, if_exists: IfExists = "error", commit: str = "directory", **capabilities: bool
+    number: int,
+    url: str,
+    if_exists: IfExists = "error",
+    commit: str = "directory",
+    *,
+    format: OutputFormat = _TEXT,
+    **capabilities: bool,
 ) -> CommitPlan:
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
-    output = OutputPlan(url, if_exists, Text(), ".txt", commit, **capabilities)
+    formats = (manifest_entry(MAIN_OUTPUT, format),)
+    output = OutputPlan(url, if_exists, format, format.extension, commit, formats=formats, **capabilities)
     return CommitPlan(
         job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_attempts_max=3)
     )
@@ -43,10 +54,11 @@ def make_commit(
     number: int = 1,
     *,
     if_exists: IfExists = "error",
+    format: OutputFormat = _TEXT,
     disk: Disk | None = None,
     sleep: Callable[[float], None] = no_sleep,
 ) -> DirectoryCommitter:
-    return DirectoryCommitter(make_plan(number, str(output), if_exists), disk=disk, sleep=sleep)
+    return DirectoryCommitter(make_plan(number, str(output), if_exists, format=format), disk=disk, sleep=sleep)
 
 
 def run_attempt(

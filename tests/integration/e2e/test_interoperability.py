@@ -63,7 +63,7 @@ WITHOUT_NONE = [name for name, (one, two) in VALUES.items() if not isinstance(on
 def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
     """Commit a (value, value) pair per value as a cluster would, rewriting parts until they share one schema."""
     plan, schema, before = OutputPlan("", "error", shape, shape.extension), "", None
-    commit = make_commit(directory)
+    commit = make_commit(directory, format=shape)
     set_up(commit)
     winners: list[Winner] = []
     tokens = itertools.count(1)

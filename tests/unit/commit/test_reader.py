@@ -156,7 +156,7 @@ def test_empty_output_yields_no_records(tmp_path: Path) -> None:
 )
 def test_empty_and_differently_typed_parts_form_one_dataset(tmp_path: Path, shape: Any, packed: str) -> None:
     """With few keys, the first part is often empty. "007" must not become 7, and no row may become a header."""
-    commit = make_directory_commit(tmp_path / "out")
+    commit = make_directory_commit(tmp_path / "out", format=shape)
     set_up(commit)
     plan = OutputPlan("", "error", shape, shape.extension + packed)
     winners = []
@@ -192,3 +192,12 @@ def test_store_urls_are_canonicalized() -> None:
     """Two URLs for the same output would take different path locks."""
     assert canonical_url("s3a://b/x/") == canonical_url("S3://b/x") == "s3://b/x"
     assert canonical_url("gcs://b/x") == "gs://b/x"
+
+
+def test_format_is_not_guessed_if_the_manifest_lacks_it(tmp_path: Path) -> None:
+    run_job(make_directory_commit(tmp_path / "out"), 1)
+    success = tmp_path / "out" / "_SUCCESS"
+    success.write_text(success.read_text().replace('"formats"', '"unknown"'))
+    with pytest.raises(SpecError, match=r"records no format for part-00000\.txt"):
+        list(open_output(tmp_path / "out"))
+    assert len(list(open_output(tmp_path / "out", format="text"))) == 1
