@@ -81,7 +81,7 @@ def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
     from jobrunner.client.client import Client
     from jobrunner.client.handle import result_for_python
     from jobrunner.client.notebook import notebook_progress
-    from jobrunner.spec.load import resolve_settings
+    from jobrunner.spec.load import checked_settings
     from jobrunner.submission.prepare import make_request
 
     check_names(RunOptions, given)
@@ -90,7 +90,7 @@ def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
         connect = partial(Client.from_dir, directory, settings=given.get("settings"))
     launch = Launch(
         options=select_options(LaunchOptions, given),
-        load_settings=partial(resolve_settings, given.get("settings")),
+        load_settings=partial(checked_settings, given.get("settings")),
         connect=connect,
         load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
         forks_tasks=partial(_needs_own_hash_seed, job.graph),

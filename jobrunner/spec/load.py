@@ -60,6 +60,15 @@ def resolve_settings(settings: Settings | Mapping[str, object] | None, file: Pat
     return load_settings(file, [f"{key}={value}" for key, value in settings.items()])
 
 
+def checked_settings(settings: Settings | Mapping[str, object] | None) -> Settings:
+    """Like `resolve_settings`, but also validate a Settings object, because daemons will trust it."""
+    if not isinstance(settings, Settings):
+        return resolve_settings(settings)
+    from jobrunner.spec.setting_validator import validate
+
+    return msgspec.convert(validate([Source("settings", msgspec.to_builtins(settings))]), Settings)
+
+
 # --- for daemons, which never import the validator -------------------------------------------------------------------
 
 

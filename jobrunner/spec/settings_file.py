@@ -17,7 +17,10 @@ _INTRO = "# Resolved settings of this cluster; its daemons read them at start."
 
 
 def dump_toml(settings: Settings) -> str:
-    """Format all values as TOML, so that a cluster keeps them when a new version changes the defaults."""
+    """Format all values as TOML, so that a cluster keeps them when a new version changes the defaults.
+
+    The values must be valid, because readers of the unedited text trust them.
+    """
     lines = [_INTRO]
     for section, table in msgspec.to_builtins(settings).items():
         if isinstance(getattr(settings, section), dict):  # Tables that the user has named.

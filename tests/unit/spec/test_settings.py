@@ -8,7 +8,7 @@ import pytest
 from jobrunner.errors import SpecError
 from jobrunner.spec import setting_models
 from jobrunner.spec.generate import generated_files
-from jobrunner.spec.load import load_settings, read_settings
+from jobrunner.spec.load import checked_settings, load_settings, read_settings
 from jobrunner.spec.settings import DESCRIPTIONS, RaftSection, Settings, StorageSection
 from jobrunner.spec.settings_file import dump_toml
 
@@ -82,6 +82,13 @@ def test_unknown_key_is_rejected_with_suggestion() -> None:
 )
 def test_error_names_invalid_value_and_allowed_values(setting: str, line: str) -> None:
     assert line in refusal(setting)
+
+
+def test_settings_object_for_a_new_cluster_is_validated() -> None:
+    valid = Settings(raft=RaftSection(election_ms=777))
+    assert checked_settings(valid) == valid
+    with pytest.raises(SpecError, match=r"raft.election_ms \(settings\): found 1, allowed"):
+        checked_settings(Settings(raft=RaftSection(election_ms=1)))
 
 
 def test_error_names_invalid_file(tmp_path: Path) -> None:
