@@ -116,6 +116,7 @@ class EndCause(StrEnum):
     LOST_WORKER = "lost_worker"
     LOST_INPUT = "lost_input"  # Required map output was lost.
     PREEMPTED = "preempted"
+    UNSTARTED = "unstarted"  # Its worker gave it up without starting it. No status or history shows such an attempt.
     SUPERSEDED = "superseded"  # Another attempt of the task has won.
     OPERATOR = "operator"  # The job was killed, or has failed.
 

@@ -339,6 +339,12 @@ class Stop(Value, tag=True, frozen=True):
     cause: EndCause
 
 
+class Reclaim(Value, tag=True, frozen=True):
+    """Give up an attempt unless it has started. The next heartbeat shows whether the worker still holds it."""
+
+    token: Token
+
+
 class Forget(Value, tag=True, frozen=True, omit_defaults=True):
     """Stop all processes of a job and delete its data, which is no longer needed."""
 
@@ -346,7 +352,7 @@ class Forget(Value, tag=True, frozen=True, omit_defaults=True):
     is_resumable: bool = False  # The job did not commit, so its finished work stays.
 
 
-Instruction = Start | Stop | Forget
+Instruction = Start | Stop | Reclaim | Forget
 
 
 class Instruct(Message, frozen=True):

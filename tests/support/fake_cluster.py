@@ -37,6 +37,7 @@ from jobrunner.protocol.worker import (
     HeldAttempt,
     MapDone,
     OutputDone,
+    Reclaim,
     Start,
     Stop,
     Verdict,
@@ -118,7 +119,7 @@ class FakeCluster:
             for item in instruct.items:
                 if isinstance(item, Start):
                     self.held[instruct.session][item.token] = item
-                elif isinstance(item, Stop):
+                elif isinstance(item, Stop | Reclaim):
                     self.held[instruct.session].pop(item.token, None)
                 elif isinstance(item, Forget):
                     self.forgotten.append(item.job)

@@ -16,7 +16,7 @@ from jobrunner.master.apply.lost_output import movable_outputs
 from jobrunner.master.leader.access_watch import AccessWatch
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.rate_limits import RateLimits
-from jobrunner.master.leader.reconciler import Drops, WorkerReconciler
+from jobrunner.master.leader.reconciler import NOT_HELD, Drops, WorkerReconciler
 from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
 from jobrunner.master.scheduling.locality import InputLocator
@@ -178,6 +178,10 @@ class Proposal(msgspec.Struct, frozen=True):
     command: AnyCommand
 
 
+def _drop_key(cause: EndCause) -> str:
+    return f"drop {cause}"
+
+
 class Controller:
     """The decision logic for one leadership term.
 
@@ -294,7 +298,8 @@ class Controller:
             self._capacity.remove(id)
         proposals = [Proposal(f"end {id}", EndSession(id, reason)) for id, reason in lost]
         proposals += self._revoke(state, drops)
-        proposals += self._proposals(state, now)
+        is_moving = NOT_HELD in drops or _drop_key(EndCause.UNSTARTED) in self._proposed
+        proposals += self._proposals(state, now, is_moving=is_moving)
         proposals = [proposal for proposal in proposals if proposal.key not in self._proposed]
         self._proposed.update(proposal.key for proposal in proposals)
         return proposals, instructs
@@ -364,12 +369,13 @@ class Controller:
 
     def _revoke(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
-            key = f"drop {cause}"
+            key = _drop_key(cause)
             if key in self._proposed:  # `tick` will skip this proposal, so revisit these workers in the next tick.
                 self._changed |= {state.assigned.by_token[token].session: None for token in tokens}
             yield Proposal(key, DropAttempts(tokens, cause, reason))
 
-    def _proposals(self, state: MasterState, now: float) -> Iterator[Proposal]:
+    def _proposals(self, state: MasterState, now: float, *, is_moving: bool) -> Iterator[Proposal]:
+        """`is_moving` means that workers have given back tasks, which are about to take the free slots."""
         for id, seconds in self._ran_s.items():
             if id in state.active:
                 self._sharing.add_run(state.active[id].submit, seconds, now)
@@ -381,12 +387,8 @@ class Controller:
             placer = self._placer(state, now)
             if placements := placer.place_all():
                 yield Proposal("assign", Assign(placements))
-            elif movable := self._movable(state, placer.waiting):
-                yield Proposal("move", DropAttempts(movable, EndCause.PREEMPTED, "it was queued behind a long attempt"))
-            elif "move" not in self._proposed and (preemption := self._preemptor.choose(state, now)):
-                yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
-            elif self._stragglers and (extras := self._speculative_attempts(state, now)):
-                yield Proposal("speculate", Speculate(extras))
+            elif not is_moving:
+                yield from self._rebalance(state, now, placer.waiting)
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
             yield Proposal(key, command)
         yield from self._hand_overs(state, now)
@@ -409,6 +411,18 @@ class Controller:
         self._stragglers.excuse(state, self.rate_limits.throttled(now))
         limits = self._limits
         return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
+
+    def _rebalance(self, state: MasterState, now: float, next: JobRecord | None) -> Iterator[Proposal]:
+        """With no task to place, move queued attempts, or else preempt, or else speculate."""
+        if movable := self._movable(state, next):
+            for token in movable:
+                session = state.assigned.by_token[token].session
+                if self.workers[session].reclaim(token):
+                    self._changed[session] = None
+        elif preemption := self._preemptor.choose(state, now):
+            yield Proposal("assign", preemption)  # This key blocks assignments until the slots are free.
+        elif self._stragglers and (extras := self._speculative_attempts(state, now)):
+            yield Proposal("speculate", Speculate(extras))
 
     def _movable(self, state: MasterState, next: JobRecord | None) -> list[Token]:
         """Return attempts queued behind a long one, up to the number of free slots on other workers.

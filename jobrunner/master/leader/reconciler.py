@@ -30,6 +30,7 @@ from jobrunner.protocol.worker import (
     Instruction,
     MapDone,
     OutputDone,
+    Reclaim,
     Start,
     Stop,
     WorkerHeartbeat,
@@ -38,9 +39,11 @@ from jobrunner.protocol.worker import (
 Key = TypeVar("Key", Token, JobId)
 Drops = dict[tuple[EndCause, str], list[Token]]
 
+NOT_HELD = (EndCause.UNSTARTED, "the worker does not hold it")
+
 _START_BYTES = 256  # Size of a Start without its schema.
 RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
-PREDECESSOR_MS_MAX = 200  # Chained attempts are revoked once their predecessor has run this long.
+PREDECESSOR_MS_MAX = 200  # Chained attempts are reclaimed once their predecessor has run this long.
 STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats may move to another worker.
 
 
@@ -55,6 +58,8 @@ class WorkerReconciler(msgspec.Struct):
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
     # Reduces with lost input, for which the worker was queried whether they have fetched all of it.
     asked: dict[Token, int] = msgspec.field(default_factory=dict)
+    # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
+    reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
@@ -78,6 +83,7 @@ class WorkerReconciler(msgspec.Struct):
             _drop_above(self.stopped, received)
             _drop_above(self.forgotten, received)
             _drop_above(self.asked, received)
+            _drop_above(self.reclaimed, received)
             self.void = self.sequence
             self.unacked_heartbeats = 0
 
@@ -94,6 +100,17 @@ class WorkerReconciler(msgspec.Struct):
             token for token, heartbeats in self.waited.items() if heartbeats >= STUCK_HEARTBEATS and token in self.held
         ]
 
+    def reclaim(self, token: Token) -> bool:
+        """Ask the worker to give back a queued attempt. Return False if it has been asked before.
+
+        Only the worker knows whether the attempt has started since its last heartbeat. If it has not, the next
+        heartbeat lacks it, and `drops` revokes it.
+        """
+        if token in self.reclaimed:
+            return False
+        self.reclaimed[token] = 0
+        return True
+
     def has_forgotten(self, job: JobId) -> bool:
         """Return whether the worker has acknowledged the instruction to delete a job's data."""
         return job in self.forgotten and self.forgotten[job] <= self.received
@@ -101,8 +118,8 @@ class WorkerReconciler(msgspec.Struct):
     def drops(self, state: MasterState, session: SessionId, drops: Drops) -> None:
         """Add this worker's attempts that must be revoked to `drops`.
 
-        These include attempts that the worker has lost and reduces whose input is lost. For reduces that may have
-        fetched all their input, `instruct` queries the worker first.
+        These are attempts that the worker has rejected or given back, and reduces whose input is lost. For reduces that
+        may have fetched all their input, `instruct` queries the worker first.
         """
         for running in state.assigned.by_session[session].values():
             token = running.token
@@ -110,11 +127,11 @@ class WorkerReconciler(msgspec.Struct):
             if held is None:
                 sent = self.sent.get(token)
                 if sent is not None and sent <= self.received:
-                    drops.setdefault((EndCause.PREEMPTED, "the worker does not hold it"), []).append(token)
+                    drops.setdefault(NOT_HELD, []).append(token)
             elif state.assigned.follows(running):
                 self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
                 if self._has_slow_predecessor(state, running):
-                    drops.setdefault((EndCause.PREEMPTED, "its predecessor is slow"), []).append(token)
+                    self.reclaim(token)
             elif held.ready or not _input_gone(state, running, has_begun=held.running):
                 self.asked.pop(token, None)
             elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
@@ -147,9 +164,11 @@ class WorkerReconciler(msgspec.Struct):
                 break
             items.append(start)
             self.sent[running.token] = sequence
+        reclaims = self._reclaims(assigned, sequence, max(0, items_max - len(items)))
+        items += reclaims
         items += self._forgets(state, session, sequence, max(0, items_max - len(items)))
         _keep_only(self.asked, self.held)
-        wants_heartbeat = sequence in self.asked.values()
+        wants_heartbeat = bool(reclaims) or sequence in self.asked.values()
         if not items and not wants_heartbeat:
             return None
         self.sequence = sequence
@@ -161,6 +180,16 @@ class WorkerReconciler(msgspec.Struct):
             void=self.void,
             wants_heartbeat=wants_heartbeat,
         )
+
+    def _reclaims(self, assigned: dict[int, AssignedAttempt], sequence: int, count_max: int) -> list[Reclaim]:
+        if not self.reclaimed:
+            return []
+        _keep_only(self.reclaimed, assigned)
+        tokens = [token for token, sent in self.reclaimed.items() if not sent][:count_max]
+        for token in tokens:
+            self.reclaimed[token] = sequence
+            self.sent.setdefault(token, sequence)  # An earlier leader may have sent its Start.
+        return [Reclaim(token) for token in tokens]
 
     def _forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
         forgettable = state.assigned.forgettable.get(session, {})

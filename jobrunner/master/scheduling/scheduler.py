@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 # in between and reports several results together, which saves a tiny job most of its rounds of log replication.
 #
 # A chained attempt needs no slot until it starts. If its predecessor ends without a result, it is revoked without being
-# charged (see `MasterState.end_running`). It is also revoked if a task before it runs long, since keeping the remaining
+# charged (see `MasterState.end_running`). It is reclaimed if a task before it runs long, since keeping the remaining
 # tasks on that worker no longer pays off.
 
 # This many reduces may queue at one worker, plus one if no other worker has a free slot. Beyond that, each needs its

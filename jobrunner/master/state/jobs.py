@@ -131,12 +131,14 @@ class SavedEventLog(msgspec.Struct, frozen=True, array_like=True):
     ordinary: list[HistoryEvent]
     notable: list[HistoryEvent]
     count: int
+    erased: int
 
 
 class JobEventLog(msgspec.Struct):
     ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)
     notable: list[HistoryEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
+    erased: int = 0
 
     def add(self, at_ms: int, what: str, *, cause: str = "", worker: str = "", kept_max: int) -> None:
         """Add a job event."""
@@ -169,6 +171,19 @@ class JobEventLog(msgspec.Struct):
         )
         _append(self.ordinary, event, kept_max)
 
+    def erase(self, attempt: AttemptId, assigned_ms: int) -> None:
+        """Delete the only event of an attempt that never started, unless it has been evicted."""
+        for events in (self.ordinary, self.notable):
+            for index in reversed(range(len(events))):
+                event = events[index]
+                if event.at_ms < assigned_ms:
+                    break
+                is_of_task = event.partition == attempt.partition and event.stage == attempt.stage
+                if is_of_task and event.attempt == attempt.attempt:
+                    del events[index]
+                    self.erased += 1
+                    return
+
     def events(self) -> list[HistoryEvent]:
         """Return the retained events in order."""
         return sorted((*self.ordinary, *self.notable), key=lambda event: event.number)
@@ -176,7 +191,7 @@ class JobEventLog(msgspec.Struct):
     @property
     def dropped(self) -> int:
         """The number of events that were evicted."""
-        return self.count - len(self.ordinary) - len(self.notable)
+        return self.count - self.erased - len(self.ordinary) - len(self.notable)
 
     @property
     def latest_ms(self) -> int:

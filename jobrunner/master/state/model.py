@@ -25,7 +25,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, T
 from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
-from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
+from jobrunner.protocol.values import CHARGED, Capacity, EndCause, Priority, TaskKind
 from jobrunner.protocol.worker import CHAINED_MAX
 
 if TYPE_CHECKING:
@@ -440,22 +440,31 @@ class MasterState:
         if running.attempt.partition not in stage.running:
             stage.move(running.attempt.partition, TaskEvent.ENDED)
         job.version += 1
+        # After any other end, the worker may have had a result and started the successors.
+        had_no_result = cause in CHARGED or cause in (EndCause.NO_ACCESS, EndCause.UNSTARTED)
         for successor in successors:
             reason = f"it was chained after {running.attempt}, which has no result"
-            self.drop_attempt(successor, EndCause.PREEMPTED, reason)
+            self.drop_attempt(successor, EndCause.UNSTARTED if had_no_result else EndCause.PREEMPTED, reason)
 
     def drop_attempt(
         self, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None
     ) -> None:
         """Revoke an attempt without charging its task. The leader will instruct the worker to stop it.
 
-        `number` identifies the worker if its session has already ended.
+        An attempt that never started leaves no trace, unless the task has a later one. `number` identifies the worker
+        if its session has already ended.
         """
         attempt = running.attempt
         job = self.jobs[attempt.job]
         stage = job.stage(attempt.stage)
         assert stage is not None
+        if cause is EndCause.UNSTARTED and stage.last_token[attempt.partition] != running.token:
+            cause = EndCause.PREEMPTED
         self.end_running(job, stage, running, cause)
+        if cause is EndCause.UNSTARTED:
+            stage.free_number(attempt.partition)
+            job.history.erase(attempt, running.at_ms)
+            return
         job.add_attempt_event(attempt, self.at_ms, cause, worker=self.describe_worker(running.session), cause=reason)
         session = self.sessions.live.get(running.session)
         address = ""

@@ -366,6 +366,17 @@ class Stage(msgspec.Struct):
             return 0
         return self.last_attempt[partition] + 1
 
+    def free_number(self, partition: int) -> None:
+        """Forget a task's last attempt, which never started, so that the next one gets its number and a new token."""
+        number = self.last_attempt[partition]
+        if number == 0:
+            self.last_token[partition] = 0
+            return
+        self.last_attempt[partition] = number - 1
+        self.last_token[partition] = self.earlier[partition].pop(number - 1)
+        if not self.earlier[partition]:
+            del self.earlier[partition]
+
     def was_assigned(self, partition: int, attempt: int, token: Token) -> bool:
         """Return whether this attempt was ever assigned with this token."""
         if partition >= len(self.state):

@@ -198,6 +198,7 @@ def _stage_status(state: MasterState, job: JobRecord, stage: Stage) -> StageStat
         "superseded": 0,
         **stage.ends,
     }
+    attempts["started"] -= attempts.pop(EndCause.UNSTARTED, 0)
     running = len(stage.running)
     if stage.spec.tasks <= CHAINED_MAX:
         running -= sum(map(state.assigned.follows, stage.running.values()))

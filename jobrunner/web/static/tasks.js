@@ -35,7 +35,7 @@ export function collect(stages, pages, others, { submitted, now }) {
   const numbers = new Map(stages.map((stage, number) => [stage.name, number]));
   for (const page of pages) addPage(found, page, numbers.get(page.stage), now - submitted);
   for (const one of others) {
-    if (!one.began_at || one.state === "preempted") continue; // Most were only prefetched and never ran.
+    if (!one.began_at || one.state === "preempted") continue; // Some were only queued and never ran.
     const [stage, task, attempt] = one.attempt.split("/").slice(-3);
     const at = found.count++;
     found.stage[at] = numbers.get(stage) ?? 0;

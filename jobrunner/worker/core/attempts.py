@@ -3,7 +3,8 @@
     Start ─► PREPARING ─► READY ──────────────► RUNNING ─► ENDED ─verdict─► forgotten
                             └─► PREFETCHED ─────┘
     A chained attempt waits before PREPARING until its predecessor has a result.
-    Stop, Forget and session expiry withdraw an unfinished attempt without reporting it.
+    Stop, Forget and session expiry withdraw an unfinished attempt without reporting it. So does Reclaim, but only
+    if the attempt has not started.
 
 An instruction is rejected if its epoch is stale, its session differs, or its sequence number is not new. An individual
 Start is rejected unless its token exceeds the highest accepted token.
@@ -30,6 +31,7 @@ from jobrunner.protocol.worker import (
     MapDone,
     MapOutputs,
     OutputDone,
+    Reclaim,
     Start,
     Stop,
     Verdict,
@@ -212,6 +214,8 @@ class Attempts:
                 actions += self._start(item)
             elif isinstance(item, Stop):
                 actions += self._withdraw(item.token, f"stopped: {item.cause}")
+            elif isinstance(item, Reclaim):
+                actions += self._give_back(item.token)
             else:
                 actions += self._forget(item)
         return actions + self._fill_slots()
@@ -514,6 +518,17 @@ class Attempts:
             return self._recall(attempt.slot)
         return self._stop_running(attempt, slot, why)
 
+    def _give_back(self, token: Token) -> list[Action]:
+        """Drop an attempt if it has not started. The masters reuse its number, so a started one must stay."""
+        attempt = self._attempts.get(token)
+        if attempt is None or attempt.phase in (Phase.RUNNING, Phase.ENDED):
+            return []
+        if attempt.phase is Phase.PREFETCHED:
+            attempt.is_reclaimed = True
+            return self._recall(attempt.slot)
+        self._drop(token)
+        return [Unprepare(token)]
+
     def _stop_running(self, attempt: LocalAttempt, slot: Slot, why: str) -> list[Action]:
         self._drop(attempt.start.token)
         slot.remove(attempt.start.token)
@@ -571,7 +586,7 @@ class Attempts:
                 continue  # The job has since been forgotten.
             slot.queue.remove(token)
             attempt = self._attempts[token]
-            if attempt.withdrawn:
+            if attempt.withdrawn or attempt.is_reclaimed:
                 self._drop(token)
             else:
                 self._make_ready(attempt)

@@ -54,6 +54,7 @@ class LocalAttempt(msgspec.Struct):
     run_us: int = 0
     successors: tuple[Token, ...] = ()  # Attempts chained after this one. Some may have been dropped.
     withdrawn: str = ""  # Reason for the withdrawal, while it is unknown whether the attempt has started.
+    is_reclaimed: bool = False  # Drop it if its slot has not started it.
 
     def describe(self, now: float) -> HeldAttempt:
         """Return the attempt's heartbeat entry. It counts as running until its report is acknowledged."""

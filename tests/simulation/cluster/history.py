@@ -107,6 +107,7 @@ class ControlHistory:
         self._issued: dict[int, tuple[AttemptId, SessionId]] = {}
         self._token_peak = 0
         self._sessions: set[SessionId] = set()  # All sessions that were ever live.
+        self._began: dict[AttemptId, int] = {}
         self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts whose failure counts against the task.
         self._hopeless: set[JobId] = set()
         self._damaged: set[JobId] = set()
@@ -363,6 +364,8 @@ class ControlHistory:
             if self._winners.get(item.attempt.task) == item.token:
                 self._world.mark("late seal by a lost attempt")
         for id, job in state.active.items():
+            if any(EndCause.UNSTARTED in stage.ends for stage in job.stages.values()):
+                self._world.mark("unstarted attempt revoked")
             if any("it was chained after" in one.message for one in job.unsuccessful):
                 self._world.mark("chained attempt revoked")
             for name, table in job.stages.items():
@@ -384,6 +387,12 @@ class ControlHistory:
         """Check that a started attempt exists in the log."""
         if start.token not in self._issued or self._issued[start.token][0] != start.attempt:
             raise Broken(f"{worker} was instructed to run {start.attempt} under token {start.token}: never assigned")
+
+    def began(self, start: Start) -> None:
+        """Check that no attempt id runs under two tokens, although the ids of unstarted attempts are reused."""
+        token = self._began.setdefault(start.attempt, start.token)
+        if token != start.token:
+            raise Broken(f"{start.attempt} ran under both tokens {token} and {start.token}")
 
     def told(self, report: Ended, verdict: Verdict) -> None:
         """Check the verdict that a worker receives for a result."""

@@ -54,6 +54,7 @@ class Run:
         kind, attempt = self._start.kind, self._start.attempt
         self._began_us = self._world.now_us
         world = self._world
+        world.control.began(self._start)
         if self._is_denied(EndCause.NO_ACCESS, self._start.check or 0) or (not self.is_step and self._fails()):
             return
         if world.hosts.is_deadly(attempt):

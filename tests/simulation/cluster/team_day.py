@@ -37,7 +37,7 @@ from jobrunner.master.views.jobs import waiting_for
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Start, Stop
+from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Reclaim, Start, Stop
 from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
 from jobrunner.spec.settings import SessionSection, Settings
 from tests.support.stage_graphs import shuffle_from
@@ -184,7 +184,11 @@ class TeamDay:
             elif isinstance(item, Stop):
                 worker.held.pop(item.token, None)
                 worker.running.discard(item.token)
+            elif isinstance(item, Reclaim) and item.token not in worker.running:
+                worker.held.pop(item.token, None)
         self._fill(instruct.session, worker)
+        if instruct.wants_heartbeat:
+            self._heartbeat(instruct.session)
 
     def _fill(self, session: SessionId, worker: TeamWorker) -> None:
         busy = sum(worker.held[token].kind in (TaskKind.MAP, TaskKind.REDUCE) for token in worker.running)

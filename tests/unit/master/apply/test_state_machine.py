@@ -571,8 +571,9 @@ def test_attempt_missing_from_worker_is_revoked(cluster: FakeCluster) -> None:
     cluster.tick()
     cluster.tick()
     cluster.tick()
-    assert cluster.running("map")[0][1].token > start.token
-    assert cluster.state.jobs[JOB].stages[MAP].ends == {EndCause.PREEMPTED: 1}
+    _, again = cluster.running("map")[0]
+    assert again.token > start.token and again.attempt == start.attempt
+    assert cluster.report(session, MapDone(start.attempt, start.token, 0, 0, 0, {})) is Verdict.GONE
 
 
 def test_new_leader_resends_only_attempts_that_worker_lacks(cluster: FakeCluster) -> None:

@@ -5,7 +5,6 @@ import pytest
 from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.state.commands import (
     CommitJob,
-    DropAttempts,
     EndAttempts,
     EndSession,
     Placement,
@@ -16,7 +15,16 @@ from jobrunner.master.state.tasks import TaskState
 from jobrunner.master.views.jobs import job_status, worker_infos
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import EndCause, OutputFile
-from jobrunner.protocol.worker import CommitTaskDone, Failed, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
+from jobrunner.protocol.worker import (
+    CommitTaskDone,
+    Failed,
+    HeldAttempt,
+    MapDone,
+    OutputDone,
+    Reclaim,
+    Start,
+    WorkerHeartbeat,
+)
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster  # noqa: F401 - a fixture
 from tests.support.master_invariants import check_state
 
@@ -119,28 +127,57 @@ def test_chained_attempts_take_no_slot_until_runnable(cluster: FakeCluster) -> N
     assert decode_state(encode_state(cluster.state)).assigned.tasks == assigned.tasks
 
 
-def test_chain_is_revoked_behind_long_attempt(cluster: FakeCluster) -> None:  # noqa: F811
-    """After an hour-long map, the reduces should use the free slots of all workers."""
+def beat(cluster: FakeCluster, session: SessionId, held: list[HeldAttempt]) -> None:  # noqa: F811
+    heartbeat = WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held)
+    cluster.leader.on_heartbeat(heartbeat, cluster.now)
+
+
+def assert_only_first_attempts_are_visible(cluster: FakeCluster, stage: StageName) -> None:  # noqa: F811
+    check_state(cluster.state)
+    job = cluster.state.jobs[JOB]
+    (status,) = (one for one in job_status(cluster.state, job).stages if one.name == stage)
+    assert status.attempts["started"] == status.tasks and {"preempted", "unstarted"}.isdisjoint(status.attempts)
+    assert not [one for one in job.unsuccessful if one.attempt.stage == stage]
+    events = [(one.attempt, one.what) for one in job.history.events() if one.stage == stage]
+    assert sorted(events) == [(0, "assigned")] * status.tasks + [(0, "done")] * status.tasks
+    assert decode_state(encode_state(cluster.state)).jobs[JOB].history.dropped == 0
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_chain_is_reclaimed_behind_long_attempt(cluster: FakeCluster, has_started: bool) -> None:  # noqa: F811
+    """After an hour-long map, the reduces should use the free slots of all workers, unless they have just started."""
     session, (set_up, map, *reduces) = begin(cluster)
     cluster.finish(session, set_up)
-    held = [HeldAttempt(map.token, True, run_ms=5_000), *(HeldAttempt(start.token, False) for start in reduces)]
-    cluster.leader.on_heartbeat(
-        WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), cluster.now
-    )
-    proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
-    dropped = [one.command.tokens for one in proposals if isinstance(one.command, DropAttempts)]
-    assert dropped == [[start.token for start in reduces]]
+    slow = HeldAttempt(map.token, True, run_ms=5_000)
+    beat(cluster, session, [slow, *(HeldAttempt(start.token, False) for start in reduces)])
+    proposals, (instruct,) = cluster.leader.tick(cluster.state, cluster.now)
+    assert not proposals and instruct.wants_heartbeat
+    assert instruct.items == [Reclaim(start.token) for start in reduces]
+    cluster.sequence[session] = instruct.sequence
+    for start in reduces:
+        if not has_started:
+            del cluster.held[session][start.token]
+    cluster.tick()
+    assert len(cluster.state.attempts[session]) == (3 if has_started else 1)
+    cluster.run()
+    assert_only_first_attempts_are_visible(cluster, StageName("reduce"))
+
+
+def test_attempts_chained_after_failure_use_up_no_number(cluster: FakeCluster) -> None:  # noqa: F811
+    session, (set_up, *_) = begin(cluster)
+    cluster.held[session].clear()
+    cluster.report(session, Failed(set_up.attempt, set_up.token, EndCause.STORAGE, "disk full"))
+    cluster.run()
+    for stage in ("map", "reduce"):
+        assert_only_first_attempts_are_visible(cluster, StageName(stage))
 
 
 def test_chain_is_kept_behind_long_setup(cluster: FakeCluster) -> None:  # noqa: F811
-    """On slow storage, every tiny job would otherwise list attempts that never ran."""
+    """On slow storage, every tiny job would otherwise lose its chain."""
     session, (set_up, *others) = begin(cluster)
     held = [HeldAttempt(set_up.token, True, run_ms=5_000), *(HeldAttempt(start.token, False) for start in others)]
-    cluster.leader.on_heartbeat(
-        WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), cluster.now
-    )
-    proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
-    assert not [one for one in proposals if isinstance(one.command, DropAttempts)]
+    beat(cluster, session, held)
+    assert cluster.leader.tick(cluster.state, cluster.now) == ([], [])
 
 
 def test_winning_speculative_setup_revokes_original_chain(cluster: FakeCluster) -> None:  # noqa: F811

@@ -1,10 +1,11 @@
 """Prefetching in the agent's core: an unstarted attempt is never charged, lost or run twice."""
 
 import msgspec
+import pytest
 
 from jobrunner.ids import StageName
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import EdgeInput, Failed, Forget, Start, Stop
+from jobrunner.protocol.worker import EdgeInput, Failed, Forget, Reclaim, Start, Stop
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Phase
 from jobrunner.worker.core.slots import QUEUE_US, SHORT_US, SMALL_JOB_QUEUE_MAX, SMALL_JOB_US, PrefetchPolicy
@@ -197,3 +198,16 @@ def test_exhausted_slot_is_not_reused() -> None:
     assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [item.token for item in items[1:]])) == ["StartSlot", "RunAttempt"]
     assert phases(worker, items[1:]) == [Phase.RUNNING, Phase.READY], "prefetching should be disabled"
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_reclaimed_attempt_is_dropped_only_if_it_has_not_started(has_started: bool) -> None:
+    """The masters give its number to the next attempt."""
+    worker, items = busy(2)
+    assert worker.instruct(Reclaim(items[0].token), Reclaim(items[1].token)) == [todo.Recall(1)]
+    unstarted = [items[1].token, items[2].token]
+    if has_started:
+        worker.core.ended(map_done(items[0]), run_us=QUICK_US)
+        del unstarted[0]
+    assert "KillSlot" not in kinds(worker.core.recalled(1, unstarted))
+    assert [worker.core.knows(item.token) for item in items] == [True, has_started, True]
