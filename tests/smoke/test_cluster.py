@@ -4,7 +4,7 @@ import hashlib
 from pathlib import Path
 
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import check_output, cluster_for, make_text
+from tests.support.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
 from tests.support.crash_jobs import slow_reduce
 
 WORKERS, SLOTS = 3, 2
@@ -17,7 +17,7 @@ def hashes(directory: Path) -> dict[str, str]:
 def test_job_survives_killed_worker_killed_leader_and_zombie(tmp_path: Path) -> None:
     """The README's guarantee: the output is complete, written once, and never modified."""
     text, gate = make_text(tmp_path / "in", lines=60), tmp_path / "gate"
-    with cluster_for(tmp_path, workers=WORKERS, slots=SLOTS) as cluster:
+    with cluster_for(tmp_path, SETTINGS | SHORT_LEASES, workers=WORKERS, slots=SLOTS) as cluster:
         handle = cluster.client.submit(
             slow_reduce,
             input=text.directory,

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 from tests.support.documentation import Shell, clone
 
 ROOT = Path(__file__).parents[2]
@@ -88,7 +89,7 @@ PRINTED = {
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1) as made:
+    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES) as made:
         yield made
 
 

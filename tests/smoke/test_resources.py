@@ -7,6 +7,7 @@ from pathlib import Path
 
 from jobrunner import Job, task
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 MIB = 1 << 20
 
@@ -37,7 +38,7 @@ def write_lines(directory: Path, lines: list[str]) -> Path:
 def test_tasks_get_exclusive_gpus_and_more_memory_on_retry(tmp_path: Path) -> None:
     """A shared GPU or a task that repeatedly runs out of memory could otherwise go unnoticed for hours."""
     settings = {"worker.gpus": "0,GPU-b", "worker.memory_bytes": 1200 * MIB, "input.split_files_max": 1}
-    with LocalCluster(masters=1, workers=1, slots=4, settings=settings) as cluster:
+    with LocalCluster(masters=1, workers=1, slots=4, settings=LONG_LEASES | settings) as cluster:
         client = cluster.client
         lines = write_lines(tmp_path / "in", ["a"] * 6)
         result = client.submit(Job(map=use_gpu, gpus=1), input=lines, output=tmp_path / "gpus").wait(200)

@@ -1,4 +1,4 @@
-"""Shared crash test fixtures: input data, a cluster with short timeouts, and output verification.
+"""Shared crash test fixtures: input data, a cluster with frequent heartbeats, and output verification.
 
 Every test ends with `check_output`: the counts match an independent count, each partition was committed once (audited
 from the masters' logs), and nothing is left next to the output directory.
@@ -20,15 +20,18 @@ from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.state.commands import decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.client import JobState
-from jobrunner.protocol.status import JobStatus, StageStatus
+from jobrunner.protocol.status import JobStatus
 from jobrunner.testing.local import LocalCluster
 
-# Timeouts are short enough to wait out a lease, but long enough for a machine that is busy with other tests. Each file
-# gets its own map, and speculation is off because a busy machine would trigger it at random.
-SETTINGS = {"session.ttl_ms": 2000, "session.heartbeat_ms": 200, "input.split_files_max": 1,
-            "attempt.speculation_percent": 0, "cluster.start_timeout_ms": 120_000}  # fmt: skip
-# For tests that wait for no lease to expire, and would fail if a busy machine let one expire.
-LONG_LEASES = SETTINGS | {"session.ttl_ms": 120_000}
+LONG_LEASES = {"session.ttl_ms": 120_000}  # No stall of a busy machine expires a worker.
+SHORT_LEASES = {"session.ttl_ms": 2000}  # For a test that waits for a lease to expire.
+# Each file gets its own map, and speculation is off because a busy machine would trigger it at random.
+SETTINGS = LONG_LEASES | {
+    "session.heartbeat_ms": 200,
+    "input.split_files_max": 1,
+    "attempt.speculation_percent": 0,
+    "cluster.start_timeout_ms": 120_000,
+}
 
 
 @dataclass(frozen=True)
@@ -71,11 +74,6 @@ def entries(directory: Path, pattern: str) -> list[Path]:
         return list(directory.glob(pattern))
     except FileNotFoundError:
         return []
-
-
-def attempts_run(stage: StageStatus) -> int:
-    """Count a stage's attempts, except those that moved to another worker because their queue was slow."""
-    return stage.attempts["started"] - stage.attempts.get("preempted", 0)
 
 
 def read_counts(output: Path) -> dict[str, int]:

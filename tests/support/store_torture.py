@@ -1,24 +1,21 @@
 """Fault injection for commits to object stores."""
 
 import json
-import os
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from jobrunner.client.handle import JobHandle
+import pytest
+
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore
-from jobrunner.testing.local import LocalCluster
-from tests.support.crash_cluster import Text, cluster_for, make_text
-from tests.support.crash_faults import Faults, make_ready
-from tests.support.crash_jobs import wordcount
+from tests.support.crash_cluster import SETTINGS, SHORT_LEASES
+from tests.support.testbed import Testbed
 
 # Failpoints at every commit step and leader decision. A job combines several, but at most three per task, which is its
 # failure limit.
@@ -33,28 +30,20 @@ KILLED = [
 ]  # fmt: skip
 
 
-@dataclass
-class Testbed:
-    cluster: LocalCluster
-    faults: Faults
-    text: Text
+class StoreTestbed(Testbed):
+    """Jobs whose input and output are on an object store. An output is a path in `store`."""
+
     store: ObjectStore
-    scheme: str = "s3"
-    replaces: bool = False  # Whether the store supports replacing an output, if the scheme does not imply it.
-    used: list[str] = field(default_factory=list)
+    scheme: str
+    replaces = False  # Whether the store supports replacing an output, if the scheme does not imply it.
 
     def new_output(self) -> str:
-        self.used.append(f"test/case-{len(self.used)}/out")
-        return self.used[-1]
+        return f"test/case-{next(self.cases)}/out"
 
-    def submit(self, path: str, *, replace: bool = False) -> JobHandle:
-        return self.cluster.client.submit(
-            wordcount, input=[f"{self.scheme}://test/words"], output=f"{self.scheme}://{path}", reducers=3,
-            if_exists="replace" if replace else "error",
-        )  # fmt: skip
+    def urls(self, output: str) -> tuple[str, str]:
+        return f"{self.scheme}://test/words", f"{self.scheme}://{output}"
 
-    def check(self, status: JobStatus) -> None:
-        """Assert that the output is correct and complete, with no leftovers in or next to it."""
+    def check_output(self, status: JobStatus) -> None:
         assert status.state == JobState.COMMITTED, status
         assert status.warnings
         path = status.output.partition("://")[2]
@@ -150,27 +139,14 @@ class Poller:
 
 
 @contextmanager
-def testbed_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[Testbed]:
+def testbed_on(env: dict[str, str], root: Path, scheme: str) -> Iterator[StoreTestbed]:
     """Run a cluster whose daemons, like this process, locate the store's server through `env`."""
-    faults = Faults(root / "faults")
-    text = make_text(root / "in", files=2, lines=50)
-    before = dict(os.environ)
-    os.environ.update(env)
-    try:
-        store = open_store(f"{scheme}://test/words")[0]
-        for file in text.directory.iterdir():
-            store.put(f"test/words/{file.name}", file.read_bytes())
-        with cluster_for(root, workers=3, slots=1, env={**faults.env, **env}) as cluster:
-            yield Testbed(cluster, faults, text, store, scheme)
-    finally:
-        os.environ.clear()
-        os.environ.update(before)
-
-
-@contextmanager
-def ready(field: Testbed) -> Iterator[None]:
-    """Prepare for a test: ensure that every daemon is running and that no earlier fault is still armed."""
-    field.faults.clear()
-    make_ready(field.cluster, workers=2)
-    yield
-    field.faults.clear()
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in env.items():
+            patch.setenv(name, value)
+        with StoreTestbed.running(root, SETTINGS | SHORT_LEASES, workers=3, slots=1) as testbed:
+            testbed.store = open_store(f"{scheme}://test/words")[0]
+            testbed.scheme = scheme
+            for file in testbed.text.directory.iterdir():
+                testbed.store.put(f"test/words/{file.name}", file.read_bytes())
+            yield testbed

@@ -14,7 +14,6 @@ from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import bad_reduce, orphans
 from tests.support.crash_cluster import (
-    LONG_LEASES,
     Text,
     check_no_temporary_files,
     check_output,
@@ -29,7 +28,7 @@ JOB_SETTINGS = {"attempt.failures_max": 2, "attempt.timeout_ms": 3000, "attempt.
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with cluster_for(tmp_path_factory.mktemp("attempts"), LONG_LEASES, masters=1, workers=1) as running:
+    with cluster_for(tmp_path_factory.mktemp("attempts"), masters=1, workers=1) as running:
         yield running
 
 

@@ -5,19 +5,21 @@ once. A *zombie* is a worker that is paused there until another has done its wor
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from jobrunner.client.handle import JobHandle
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
-from jobrunner.protocol.status import JobStatus
-from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import Text, check_no_temporary_files, check_output, cluster_for, make_text
-from tests.support.crash_faults import Faults, end_stopped, kill_worker_of, make_ready, process_state, worker_of
-from tests.support.crash_jobs import slow_reduce, wordcount
+from jobrunner.testing.local import wait_until
+from tests.support.crash_cluster import (
+    SETTINGS,
+    SHORT_LEASES,
+    check_no_temporary_files,
+)
+from tests.support.crash_faults import end_stopped, kill_worker_of, make_ready, process_state, worker_of
+from tests.support.crash_jobs import slow_reduce
+from tests.support.testbed import Testbed, assert_nothing_was_redone
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 COMMITTING = [name for name in NAMES if name.startswith("commit.") and name not in RETRACTING]
@@ -28,63 +30,32 @@ ZOMBIES = ["commit.setup.before", "commit.attempt.synced", "commit.record.temp",
            "commit.replace.moved", "commit.publish.before", "commit.cleanup.trash"]  # fmt: skip
 
 
-@dataclass(frozen=True)
-class Testbed:
-    """Resources shared by all cases."""
-
-    cluster: LocalCluster
-    faults: Faults
-    text: Text
-    root: Path
-
-    def new_output(self) -> Path:
-        """Return an output path in a fresh directory."""
-        directory = self.root / f"case-{len(list(self.root.iterdir()))}"
-        directory.mkdir()
-        return directory / "out"
-
-    def submit(self, output: Path | None = None, *, replace: bool = False) -> JobHandle:
-        output = output or self.new_output()
-        return self.cluster.client.submit(
-            wordcount, input=[self.text.directory], output=output, reducers=3,
-            if_exists="replace" if replace else "error",
-        )  # fmt: skip
-
-    def submit_armed(self, point: str, action: str) -> JobHandle:
-        """Arm the failpoint `point` and submit a job that will reach it."""
-        replace = point == "commit.replace.moved"
-        output = self.new_output()
-        if replace:
-            self.submit(output).ended(120, cleanup=True)
-        self.faults.arm(point, action)
-        return self.submit(output, replace=replace)
-
-
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
-    root = tmp_path_factory.mktemp("commit")
-    faults = Faults(root / "faults")
-    text = make_text(root / "in", files=2, lines=50)
     # Three workers, so that a case need not wait for the one that the previous case killed.
-    with cluster_for(root, workers=3, slots=1, env=faults.env) as cluster:
-        yield Testbed(cluster, faults, text, root)
+    with Testbed.running(tmp_path_factory.mktemp("commit"), workers=3, slots=1) as testbed:
+        yield testbed
 
 
 @pytest.fixture
-def field(shared: Testbed) -> Iterator[Testbed]:
-    shared.faults.clear()
-    make_ready(shared.cluster, workers=2)
-    yield shared
-    shared.faults.clear()
+def field(shared: Testbed) -> Testbed:
+    return shared.ready(workers=2)
+
+
+@pytest.fixture(scope="module")
+def impatient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+    """A cluster that soon gives up on a paused worker."""
+    root = tmp_path_factory.mktemp("zombies")
+    with Testbed.running(root, SETTINGS | SHORT_LEASES, masters=1, workers=2, slots=1) as testbed:
+        yield testbed
 
 
 @pytest.mark.parametrize("point", COMMITTING)
 def test_commit_step_is_retried_after_process_kill(field: Testbed, point: str) -> None:
     """Every step must be idempotent from any point of interruption, or a kill would lose or duplicate output."""
     handle = field.submit_armed(point, "kill")
-    status = handle.ended(120, cleanup=True)
+    field.check(handle)
     assert field.faults.fired(point)
-    check_output(field.cluster, status, field.text)
 
 
 @pytest.mark.parametrize(
@@ -94,19 +65,18 @@ def test_commit_step_is_retried_after_worker_kill(field: Testbed, point: str) ->
     """Unlike a process kill, this leaves no agent to report the failure."""
     handle = field.submit_armed(point, "pause")
     kill_worker_of(field.cluster, field.faults.wait_paused(point))
-    status = handle.ended(120, cleanup=True)
-    check_output(field.cluster, status, field.text)
+    field.check(handle)
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
-def test_zombie_worker_does_not_modify_output(field: Testbed, point: str) -> None:
+def test_zombie_worker_does_not_modify_output(impatient: Testbed, point: str) -> None:
     """A paused worker may resume just before a rename, which must not affect the output."""
+    field = impatient.ready(workers=2)
     handle = field.submit_armed(point, "pause")
     slot = field.faults.wait_paused(point)
     worker = worker_of(field.cluster, slot)
     stopped = field.cluster.pause(field.cluster.workers[worker])
-    status = handle.ended(120, cleanup=True)
-    check_output(field.cluster, status, field.text)
+    status = field.check(handle)
     before = names_and_times(Path(status.output))
     # Resume the slot alone first: with its agent still paused, it runs as far as it can.
     field.cluster.resume([slot])
@@ -118,7 +88,7 @@ def test_zombie_worker_does_not_modify_output(field: Testbed, point: str) -> Non
     # has ended.
     wait_until(lambda: is_alone(Path(status.output)), what="deletion of the stale staging directory")
     assert names_and_times(Path(status.output)) == before
-    check_output(field.cluster, status, field.text)
+    field.check_output(status)
 
 
 @pytest.mark.parametrize("point", RETRACTING)
@@ -153,8 +123,8 @@ def test_decision_survives_leader_kill(field: Testbed, point: str) -> None:
     handle = field.submit()
     status = handle.ended(120, cleanup=True)
     field.faults.wait_fired(point)  # The corruption check is periodic, so it may fire after the job ends.
-    check_output(field.cluster, status, field.text)
-    assert_nothing_was_lost(status)
+    field.check_output(status)
+    assert_nothing_was_redone(status)
 
 
 @pytest.mark.parametrize("point", ["master.seal.applied", "master.commit.applied"])
@@ -163,12 +133,11 @@ def test_leader_paused_at_decision_is_fenced_after_resuming(field: Testbed, poin
     field.faults.arm(point, "pause")
     handle = field.submit()
     leader = field.faults.wait_paused(point)
-    status = handle.ended(120, cleanup=True)
-    check_output(field.cluster, status, field.text)
+    status = field.check(handle)
     end_stopped([leader])
     make_ready(field.cluster)
-    check_output(field.cluster, handle.status(), field.text)
-    assert_nothing_was_lost(status)
+    field.check_output(handle.status())
+    assert_nothing_was_redone(status)
 
 
 def test_killing_worker_and_leader_during_publication_leaves_one_output(field: Testbed) -> None:
@@ -177,16 +146,13 @@ def test_killing_worker_and_leader_during_publication_leaves_one_output(field: T
     slot = field.faults.wait_paused("commit.publish.after")
     field.cluster.kill_leader()
     kill_worker_of(field.cluster, slot)
-    status = handle.ended(120, cleanup=True)
-    check_output(field.cluster, status, field.text)
+    field.check(handle)
 
 
 def test_python_reducer_uses_same_commit_path(field: Testbed) -> None:
     """The cases above use a vectorized reducer. A Python reducer passes through the same failpoints."""
-    output = field.new_output()
     field.faults.arm("commit.attempt.written", "kill")
-    handle = field.cluster.client.submit(slow_reduce, input=[field.text.directory], output=output, reducers=2)
-    check_output(field.cluster, handle.ended(120, cleanup=True), field.text)
+    field.check(field.submit(job=slow_reduce, reducers=2))
     assert field.faults.fired("commit.attempt.written")
 
 
@@ -196,11 +162,3 @@ def is_alone(output: Path) -> bool:
 
 def names_and_times(output: Path) -> dict[str, tuple[int, int]]:
     return {path.name: (path.stat().st_ino, path.stat().st_mtime_ns) for path in output.iterdir()}
-
-
-def assert_nothing_was_lost(status: JobStatus) -> None:
-    """Assert that no task ran twice."""
-    for stage in status.stages:
-        assert stage.attempts.get("started") == stage.tasks, (
-            f"{stage.name}: attempts {stage.attempts} for {stage.tasks} tasks"
-        )

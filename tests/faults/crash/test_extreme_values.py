@@ -19,7 +19,7 @@ from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
 from tests.faults.fuzz.master import FuzzedMaster
 from tests.faults.fuzz.values import ExtremeValues
-from tests.support.crash_cluster import SETTINGS, attempts_run, cluster_for
+from tests.support.crash_cluster import SETTINGS, cluster_for
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def test_task_counter_beyond_64_bits_fails_job_naming_counter(cluster: LocalClus
     status = count(cluster, tmp_path, [2**63, 2**63])
     assert status.state == JobState.FAILED and status.error is not None
     assert "counter 'nanoseconds'" in status.error.message
-    assert attempts_run(status.stages[0]) == 1
+    assert status.stages[0].attempts["started"] == 1
 
 
 @pytest.mark.parametrize("chars", [900_000, 2_000_000], ids=["beyond an entry", "beyond a frame"])

@@ -10,14 +10,12 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from dataclasses import field as attribute
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from jobrunner.client.handle import JobHandle
-from jobrunner.ids import JobId, parse_job_id
+from jobrunner.ids import parse_job_id
 from jobrunner.master.state.commands import EndSession
 from jobrunner.protocol.status import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
@@ -25,91 +23,41 @@ from jobrunner.system.portable import descendants, process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
     SETTINGS,
-    Text,
     check_no_temporary_files,
     check_output,
-    cluster_for,
     entries,
     make_text,
     read_counts,
 )
-from tests.support.crash_faults import ENDED, count_commands, make_ready
-from tests.support.crash_jobs import slow_reduce
+from tests.support.crash_faults import count_commands, make_ready
 from tests.support.proxies import Proxy, only_worker, resume_all, worker_behind, worker_state
+from tests.support.testbed import Testbed, assert_nothing_was_redone
 
-TTL_S = 3.0  # Long enough that no worker is lost while masters restart on the same machine.
-
-
-@dataclass(frozen=True)
-class Testbed:
-    """Resources shared by all cases."""
-
-    cluster: LocalCluster
-    text: Text
-    root: Path
-    gates: dict[JobId, Path] = attribute(default_factory=dict)
-
-    def new_output(self) -> Path:
-        """Return an output path in a fresh directory."""
-        directory = self.root / f"case-{len(list(self.root.iterdir()))}"
-        directory.mkdir()
-        return directory / "out"
-
-    def submit(self, *, map_s: float = 0.0, reduce_s: float = 0.0, gate: str = "") -> JobHandle:
-        """Submit 8 maps of 3 * map_s and 4 reduces of 3 * reduce_s in total. Stage `gate` blocks until `open_gate`."""
-        output = self.new_output()
-        params: dict[str, object] = {"map_s": map_s, "reduce_s": reduce_s}
-        if gate:
-            params[f"{gate}_gate"] = str(output.with_name("gate"))
-        handle = self.cluster.client.submit(
-            slow_reduce, input=[self.text.directory], output=output, reducers=4, params=params
-        )
-        self.gates[handle.id] = output.with_name("gate")
-        return handle
-
-    def submit_until(self, stage: str, *, map_s: float = 0.0, reduce_s: float = 0.0, gate: str = "reduce") -> JobHandle:
-        """Submit a job and wait until `stage` is running. The job cannot finish before `open_gate`."""
-        handle = self.submit(map_s=map_s, reduce_s=reduce_s, gate=gate)
-        wait_until(lambda: has_started(handle.status(), stage), what=f"the start of {stage}")
-        return handle
-
-    def open_gate(self, handle: JobHandle) -> None:
-        self.gates[handle.id].touch()
-
-    def check(self, handle: JobHandle, *, timeout_s: float = 120.0) -> JobStatus:
-        if handle.id in self.gates:
-            self.open_gate(handle)
-        status = handle.ended(timeout_s, cleanup=True)
-        check_output(self.cluster, status, self.text)
-        return status
+TTL_S = 3.0  # The tests of pauses and partitions outlast this lease.
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[Testbed]:
-    root = tmp_path_factory.mktemp("masters")
-    text = make_text(root / "in", files=8, lines=60)
-    with cluster_for(root, {**SETTINGS, **protocol, "session.ttl_ms": int(1000 * TTL_S)}) as cluster:
-        yield Testbed(cluster, text, root)
+    settings = SETTINGS | protocol | {"session.ttl_ms": int(1000 * TTL_S)}
+    with Testbed.running(tmp_path_factory.mktemp("masters"), settings, files=8, lines=60) as testbed:
+        yield testbed
 
 
 @pytest.fixture
 def field(shared: Testbed) -> Testbed:
-    make_ready(shared.cluster)
-    return shared
+    return shared.ready()
 
 
-def has_started(status: JobStatus, stage: str) -> bool:
-    """Return whether the stage has started attempts and the job has not ended."""
-    assert status.state not in ENDED, f"the job ended before the fault was injected: {status}"
-    return any(each.running or each.done for each in status.stages if each.name == stage)
+@pytest.fixture(scope="module")
+def shared_patient(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[Testbed]:
+    with Testbed.running(tmp_path_factory.mktemp("patient"), SETTINGS | protocol, files=8, lines=60) as testbed:
+        yield testbed
 
 
-def assert_nothing_was_redone(status: JobStatus) -> None:
-    """Assert that each task had exactly one attempt."""
-    for stage in status.stages:
-        assert stage.attempts.get("started") == stage.tasks, (
-            f"{stage.name}: attempts {stage.attempts} for {stage.tasks} tasks"
-        )
+@pytest.fixture
+def patient(shared_patient: Testbed) -> Testbed:
+    """A cluster with long leases, for tests that are not about leases."""
+    return shared_patient.ready()
 
 
 def assert_no_worker_was_lost(status: JobStatus) -> None:
@@ -121,28 +69,28 @@ def assert_no_worker_was_lost(status: JobStatus) -> None:
 
 
 @pytest.mark.parametrize("stage", [pytest.param("map", marks=pytest.mark.extended), "reduce"])
-def test_leader_kill_loses_no_attempt(field: Testbed, stage: str) -> None:
+def test_leader_kill_loses_no_attempt(patient: Testbed, stage: str) -> None:
     """Attempts keep running without a leader, and the next leader accepts their reports."""
-    handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
-    field.cluster.kill_leader()
-    assert_nothing_was_redone(field.check(handle))
+    handle = patient.submit_until(stage, map_s=0.1, reduce_s=0.3)
+    patient.cluster.kill_leader()
+    assert_nothing_was_redone(patient.check(handle))
 
 
-def test_two_leader_kills_during_one_job_lose_no_attempt(field: Testbed) -> None:
+def test_two_leader_kills_during_one_job_lose_no_attempt(patient: Testbed) -> None:
     """The second leader must have the full state, and the restarted master must have caught up to vote."""
-    handle = field.submit_until("map", gate="map")
+    handle = patient.submit_until("map", gate="map")
     for _ in range(2):
-        field.cluster.kill_leader()
-        make_ready(field.cluster)
+        patient.cluster.kill_leader()
+        make_ready(patient.cluster)
         assert handle.status().stages[0].running
-    assert_nothing_was_redone(field.check(handle))
+    assert_nothing_was_redone(patient.check(handle))
 
 
-def test_leader_kill_loses_no_prefetched_tasks(field: Testbed) -> None:
+def test_leader_kill_loses_no_prefetched_tasks(patient: Testbed) -> None:
     """The next leader sends the prefetched attempts that were assigned but not yet delivered."""
-    many = replace(field, text=make_text(field.new_output().with_name("in"), files=100, lines=20, slow=1))
+    many = replace(patient, text=make_text(patient.new_output().with_name("in"), files=100, lines=20, slow=1))
     handle = many.submit_until("map", map_s=0.005)
-    field.cluster.kill_leader()
+    patient.cluster.kill_leader()
     many.check(handle)
 
 
@@ -171,7 +119,7 @@ def test_paused_leader_is_replaced_and_resumes_as_follower(field: Testbed) -> No
     make_ready(field.cluster)
     assert_nothing_was_redone(status)
     assert count_commands(field.cluster, EndSession) == ended_before, "a worker session expired"
-    field.check(field.submit())
+    field.check(field.submit_slow())
 
 
 def test_paused_follower_does_not_block_and_catches_up(field: Testbed) -> None:
@@ -180,7 +128,7 @@ def test_paused_follower_does_not_block_and_catches_up(field: Testbed) -> None:
     leader = field.cluster.leader().id
     follower = next(master.id for master in field.cluster.masters if master.id != leader)
     with paused(field.cluster, follower):
-        status = field.check(field.submit(map_s=0.3))
+        status = field.check(field.submit_slow(map_s=0.3))
         time.sleep(TTL_S + 1)
         leader, epoch = field.cluster.leader().id, field.cluster.status().epoch
     assert_nothing_was_redone(status)
@@ -250,29 +198,29 @@ def settled_commit_index(cluster: LocalCluster, master_id: int) -> int:
 
 
 @pytest.mark.parametrize("stage", [pytest.param("map", marks=pytest.mark.extended), "reduce"])
-def test_job_survives_killing_all_masters(field: Testbed, stage: str) -> None:
+def test_job_survives_killing_all_masters(patient: Testbed, stage: str) -> None:
     """The masters recover from their logs while the workers wait."""
-    handle = field.submit_until(stage, map_s=0.2, reduce_s=0.3)
+    handle = patient.submit_until(stage, map_s=0.2, reduce_s=0.3)
     for master_id in range(3):
-        field.cluster.kill_master(master_id)
-    field.open_gate(handle)
-    field.cluster.start_missing()
-    status = field.check(handle)
+        patient.cluster.kill_master(master_id)
+    patient.open_gate(handle)
+    patient.cluster.start_missing()
+    status = patient.check(handle)
     assert_no_worker_was_lost(status)
     assert_nothing_was_redone(status)
 
 
 @pytest.mark.parametrize("stage", [pytest.param("map", marks=pytest.mark.extended), "reduce"])
-def test_job_survives_killing_every_process(field: Testbed, stage: str) -> None:
+def test_job_survives_killing_every_process(patient: Testbed, stage: str) -> None:
     """This models a power loss in which unsynced data survives. Finished maps are offered again, not all rerun."""
-    handle = field.submit_until(stage, map_s=0.1, reduce_s=0.3)
+    handle = patient.submit_until(stage, map_s=0.1, reduce_s=0.3)
     wait_until(lambda: handle.status().stages[0].done, what="the first map")
     for master_id in range(3):
-        field.cluster.kill_master(master_id)
-    for worker in field.cluster.workers:
-        field.cluster.kill_worker(worker.id)
-    field.cluster.start_missing()
-    maps = field.check(handle).stages[0]
+        patient.cluster.kill_master(master_id)
+    for worker in patient.cluster.workers:
+        patient.cluster.kill_worker(worker.id)
+    patient.cluster.start_missing()
+    maps = patient.check(handle).stages[0]
     if stage == "reduce":  # The first worker to return may take over maps of one that is still starting.
         assert maps.attempts["started"] < 2 * maps.tasks, maps.attempts
 
@@ -290,22 +238,22 @@ def command(words: list[str], **env: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.parametrize("point", ["client.submit.before", "client.submit.after"])
-def test_client_killed_during_submission_can_resubmit(field: Testbed, point: str) -> None:
+def test_client_killed_during_submission_can_resubmit(patient: Testbed, point: str) -> None:
     """The client cannot know whether the job was accepted. Resubmitting with the same id yields exactly one job."""
-    output, id = field.new_output(), str(uuid.uuid4())
-    words = ["submit", f"{JOBS}:wordcount", str(field.text.directory), "--output", str(output), "--job-id", id,
-             "--reducers", "3", "--dir", str(field.cluster.directory)]  # fmt: skip
+    output, id = patient.new_output(), str(uuid.uuid4())
+    words = ["submit", f"{JOBS}:wordcount", str(patient.text.directory), "--output", str(output), "--job-id", id,
+             "--reducers", "3", "--dir", str(patient.cluster.directory)]  # fmt: skip
     killed = command(words, JOBRUNNER_FAILPOINTS=f"{point}=kill")
     assert killed.returncode == -signal.SIGKILL, killed
     assert not killed.stdout
     job = parse_job_id(id)
-    assert (job in {each.id for each in field.cluster.client.jobs()}) == (point == "client.submit.after")
+    assert (job in {each.id for each in patient.cluster.client.jobs()}) == (point == "client.submit.after")
     again = command(words)
     assert (again.returncode, again.stdout.strip()) == (0, job), again
-    waited = command(["wait", job, "--timeout", "60", "--dir", str(field.cluster.directory)])
+    waited = command(["wait", job, "--timeout", "60", "--dir", str(patient.cluster.directory)])
     assert waited.returncode == 0, waited
-    field.check(field.cluster.client.job(job))
-    assert [each.id for each in field.cluster.client.jobs()].count(job) == 1
+    patient.check(patient.cluster.client.job(job))
+    assert [each.id for each in patient.cluster.client.jobs()].count(job) == 1
 
 
 # --- embedded runs ----------------------------------------------------------------------------------------------------
@@ -415,4 +363,4 @@ def test_worker_partitioned_from_masters_publishes_nothing(field: Testbed, proxy
         proxy.heal()
         wait_until(lambda: worker_state(field.cluster, process.pid) == "live", what="its next session")
         check_output(field.cluster, status, field.text)
-        field.check(field.submit())
+        field.check(field.submit_slow())

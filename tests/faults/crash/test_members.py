@@ -9,12 +9,10 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from jobrunner.client.handle import JobHandle
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import MemberRefused
@@ -26,89 +24,60 @@ from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.crash_cluster import (
     SETTINGS,
     Text,
-    attempts_run,
     check_no_temporary_files,
-    check_output,
-    cluster_for,
     entries,
     make_text,
     read_counts,
 )
-from tests.support.crash_faults import make_ready
 from tests.support.crash_jobs import slow_reduce
 from tests.support.operator_commands import cluster_of, jobrunner
 from tests.support.protocols import FLEXIBLE, RAFT
+from tests.support.testbed import Testbed
 
 COPIES = "master-?/blobs/*/" + "?" * 64
 
 
-@dataclass(frozen=True)
-class Testbed:
-    """Resources shared by all cases."""
-
-    cluster: LocalCluster
-    text: Text
-    root: Path
-
-    def submit(self) -> tuple[JobHandle, Path]:
-        """Submit a job and wait for a reduce to start. Reduces block until the returned file exists."""
-        directory = self.root / f"case-{len(list(self.root.iterdir()))}"
-        directory.mkdir()
-        gate = directory / "gate"
-        handle = self.cluster.client.submit(
-            slow_reduce, input=[self.text.directory], output=directory / "out", reducers=4,
-            params={"reduce_gate": str(gate)},
-        )  # fmt: skip
-        wait_until(lambda: any(s.running for s in handle.status().stages if s.name == "reduce"), what="a reduce")
-        return handle, gate
-
-    def check(self, handle: JobHandle, gate: Path) -> None:
-        gate.touch()
-        check_output(self.cluster, handle.ended(120, cleanup=True), self.text)
-
-    def follower(self) -> MasterInfo:
-        info = self.cluster.status()
-        return next(master for master in info.masters if master.role == "follower")
-
-    def roles(self) -> list[str]:
-        return sorted(master.role for master in self.cluster.status().masters)
-
-
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[Testbed]:
-    root = tmp_path_factory.mktemp("members")
-    text = make_text(root / "in", files=6, lines=40)
-    with cluster_for(root, SETTINGS | protocol) as cluster:
-        yield Testbed(cluster, text, root)
+    with Testbed.running(tmp_path_factory.mktemp("members"), SETTINGS | protocol, files=6, lines=40) as testbed:
+        yield testbed
 
 
 @pytest.fixture
 def field(shared: Testbed) -> Testbed:
-    make_ready(shared.cluster)
+    shared.ready()
     assert len(shared.cluster.masters) == 3
     return shared
+
+
+def a_follower(cluster: LocalCluster) -> MasterInfo:
+    return next(master for master in cluster.status().masters if master.role == "follower")
+
+
+def roles(cluster: LocalCluster) -> list[str]:
+    return sorted(master.role for master in cluster.status().masters)
 
 
 def test_lost_leader_is_replaced_while_job_runs(field: Testbed) -> None:
     """Its disk is lost too. The replacement is a full voter, so the group survives losing another original master."""
     cluster = field.cluster
-    handle, gate = field.submit()
+    handle = field.submit_until("reduce")
     lost = cluster.kill_leader()
     shutil.rmtree(cluster.directory / f"master-{lost}")
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
     assert f"masters add --replace {lost}" in text
     assert "is removed" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
-    assert field.roles() == ["follower", "follower", "leader"]
+    assert roles(field.cluster) == ["follower", "follower", "leader"]
     other = next(master.id for master in cluster.status().masters if master.id != lost)
     cluster.kill_master(other)
-    field.check(handle, gate)
+    field.check(handle)
     assert "nothing to replace" in jobrunner(cluster.directory, "masters", "add", "--replace", str(lost))
 
 
 def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
     """The master exits with 5, reporting file and offset. The others continue, and the suggested remedy works."""
-    cluster, master_id = field.cluster, field.follower().id
-    handle, gate = field.submit()
+    cluster, master_id = field.cluster, a_follower(field.cluster).id
+    handle = field.submit_until("reduce")
     cluster.kill_master(master_id)
     segment = cluster.directory / f"master-{master_id}" / "00000001.log"
     data = bytearray(segment.read_bytes())
@@ -116,50 +85,50 @@ def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
     segment.write_bytes(data)
     text = jobrunner(cluster.directory, "cluster", "up", status=5)
     assert "00000001.log: " in text and "at offset" in text and f"masters add --replace {master_id}" in text
-    assert field.roles() == ["down", "follower", "leader"]
+    assert roles(field.cluster) == ["down", "follower", "leader"]
     jobrunner(cluster.directory, "masters", "add", "--replace", str(master_id))
-    field.check(handle, gate)
-    assert field.roles() == ["follower", "follower", "leader"]
+    field.check(handle)
+    assert roles(field.cluster) == ["follower", "follower", "leader"]
 
 
 def test_resumed_removed_master_does_not_disrupt_group(field: Testbed) -> None:
     """It was paused during its removal and still considers itself one of three."""
-    cluster, info = field.cluster, field.follower()
+    cluster, info = field.cluster, a_follower(field.cluster)
     daemon = cluster.cluster.master(info.id)
     pids = cluster.pause(daemon)
     cluster.client.remove_master(info.member)
     cluster.client.remove_master(info.member)  # A retry, as after a lost response.
-    handle, gate = field.submit()
+    handle = field.submit_until("reduce")
     epoch = cluster.status().epoch
     cluster.resume(pids)
     wait_until(lambda: not daemon.alive, what="the removed master to exit")
-    field.check(handle, gate)
+    field.check(handle)
     assert cluster.status().epoch == epoch
     log = (cluster.directory / f"master-{info.id}" / "master.log").read_text()
     assert "was removed from the group" in log
     jobrunner(cluster.directory, "masters", "remove", str(info.id))  # Deletes its entry and directory.
     assert not (cluster.directory / f"master-{info.id}").exists()
     jobrunner(cluster.directory, "masters", "add", "--id", str(info.id))
-    assert field.roles() == ["follower", "follower", "leader"]
+    assert roles(field.cluster) == ["follower", "follower", "leader"]
 
 
 def test_leader_can_be_removed_and_new_master_added(field: Testbed) -> None:
     """Leadership moves before the response. Clients and workers discover an address they were not configured with."""
     cluster = field.cluster
-    handle, gate = field.submit()
+    handle = field.submit_until("reduce")
     lost = cluster.leader()
     jobrunner(cluster.directory, "masters", "remove", str(lost.id))
     assert lost.member not in {master.member for master in cluster.status().masters}
     jobrunner(cluster.directory, "masters", "add")
     jobrunner(cluster.directory, "masters", "add", "--id", str(cluster.masters[-1].id))  # Repeating it is a no-op.
-    assert field.roles() == ["follower", "follower", "leader"]
-    field.check(handle, gate)
+    assert roles(field.cluster) == ["follower", "follower", "leader"]
+    field.check(handle)
     assert "'77'" in jobrunner(cluster.directory, "masters", "remove", "77", status=2)
 
 
 def test_removal_that_would_break_quorum_is_rejected(field: Testbed) -> None:
     """A change that cannot be committed would leave the group permanently unavailable."""
-    cluster, info = field.cluster, field.follower()
+    cluster, info = field.cluster, a_follower(field.cluster)
     dead = next(m for m in cluster.status().masters if m.role == "follower" and m.id != info.id)
     cluster.kill_master(dead.id)
     with pytest.raises(MemberRefused):
@@ -291,7 +260,7 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict
         status = cluster.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)
         maps = next(stage for stage in status.stages if stage.name == "map")
-        assert attempts_run(maps) == maps.tasks, "existing map output was not reused"
+        assert maps.attempts["started"] == maps.tasks, "existing map output was not reused"
 
 
 @pytest.mark.parametrize(

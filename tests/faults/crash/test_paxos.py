@@ -13,7 +13,7 @@ from jobrunner.cluster.local import start_daemons, start_error
 from jobrunner.errors import SpecError
 from jobrunner.protocol.status import ConsensusInfo
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, make_text
+from tests.support.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
 from tests.support.crash_jobs import slow_reduce
 from tests.support.operator_commands import cluster_of, jobrunner
 from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
@@ -34,7 +34,7 @@ def value_of(client: Client, key: str) -> bytes | None:
 def test_word_count_survives_loss_of_leader_and_worker(tmp_path: Path) -> None:
     """The leader is the preferred one, so it also takes over again when it returns."""
     text, gate = make_text(tmp_path / "in", files=6, lines=40), tmp_path / "gate"
-    with cluster_for(tmp_path, {**SETTINGS, **PAXOS, "cluster.preferred_leaders": "2"}) as cluster:
+    with cluster_for(tmp_path, SETTINGS | SHORT_LEASES | PAXOS | {"cluster.preferred_leaders": "2"}) as cluster:
         wait_until(lambda: cluster.status().leader == 2, what="the preferred leader")
         assert consensus_of(cluster) == ConsensusInfo("paxos", 3, 2, 2, [2], 1, 1, 1)
         handle = cluster.client.submit(

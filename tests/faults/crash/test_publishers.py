@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import LONG_LEASES, check_output, cluster_for, entries, make_text
+from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, entries, make_text
 from tests.support.crash_faults import Faults, end_stopped, process_state
 from tests.support.crash_jobs import wordcount
 
 FILES = 40
 # On a busy machine, slow reduces must not exhaust the speculation budget.
-PATIENT = LONG_LEASES | {"attempt.speculation_percent": 100}
+PATIENT = SETTINGS | {"attempt.speculation_percent": 100}
 
 
 @pytest.fixture(scope="module")

@@ -3,13 +3,13 @@
 from pathlib import Path
 
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import check_output, cluster_for, make_text
+from tests.support.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
 from tests.support.crash_jobs import chained
 
 
 def test_job_survives_worker_and_leader_kill_in_last_step(tmp_path: Path) -> None:
     """The worker stored output of every step, so recomputation cascades back to the first."""
-    with cluster_for(tmp_path, masters=3, workers=2, slots=2) as cluster:
+    with cluster_for(tmp_path, SETTINGS | SHORT_LEASES, masters=3, workers=2, slots=2) as cluster:
         text, gate = make_text(tmp_path / "in", files=6), tmp_path / "gate"
         handle = cluster.client.submit(
             chained, input=text.directory, output=tmp_path / "out", reducers=4, params={"reduce_gate": gate}

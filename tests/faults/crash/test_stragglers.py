@@ -12,14 +12,14 @@ from jobrunner.client.handle import JobHandle
 from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held
-from tests.support.crash_cluster import LONG_LEASES, check_output, cluster_for, make_text
+from tests.support.crash_cluster import check_output, cluster_for, make_text
 
 EACH_FILE_A_MAP = {"input.split_files_max": 1}
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with cluster_for(tmp_path_factory.mktemp("stragglers"), LONG_LEASES, masters=1, workers=2, slots=2) as running:
+    with cluster_for(tmp_path_factory.mktemp("stragglers"), masters=1, workers=2, slots=2) as running:
         yield running
 
 

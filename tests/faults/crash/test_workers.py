@@ -19,8 +19,9 @@ from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held, large, random_map
 from tests.support.crash_cluster import (
+    SETTINGS,
+    SHORT_LEASES,
     Text,
-    attempts_run,
     check_no_temporary_files,
     check_output,
     cluster_for,
@@ -43,6 +44,20 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def cluster(running: LocalCluster) -> LocalCluster:
     running.start_missing()
     return running
+
+
+@pytest.fixture(scope="module")
+def running_impatient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Yield a cluster like `running`, which soon gives up on a paused worker."""
+    path = tmp_path_factory.mktemp("impatient")
+    with cluster_for(path, SETTINGS | SHORT_LEASES, masters=1, workers=2, slots=2) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def impatient(running_impatient: LocalCluster) -> LocalCluster:
+    running_impatient.start_missing()
+    return running_impatient
 
 
 @pytest.fixture(scope="module")
@@ -113,7 +128,7 @@ def test_job_survives_worker_kill_during_maps(cluster: LocalCluster, tmp_path: P
     run.wait_for("map", lambda stage: stage.attempts["lost"] == 2, "the loss of two maps")
     run.gate.open("map")
     stages = run.check()
-    assert attempts_run(stages["map"]) == MAPS + 2
+    assert stages["map"].attempts["started"] == MAPS + 2
     assert stages["map"].attempts["failed"] == 0
 
 
@@ -156,7 +171,7 @@ def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
         run.gate.open("reduce")
         cluster.start_missing()
         stages = run.check()
-        assert attempts_run(stages["map"]) == MAPS, "finished maps were rerun"
+        assert stages["map"].attempts["started"] == MAPS, "finished maps were rerun"
 
         run = Run(cluster, tmp_path / "joined", "map")
         run.wait_at_gate("map", 2)
@@ -173,30 +188,30 @@ def test_job_survives_kill_of_only_worker(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("slots_first", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_zombie_worker_does_not_modify_replaced_output(
-    cluster: LocalCluster, tmp_path: Path, slots_first: bool
+    impatient: LocalCluster, tmp_path: Path, slots_first: bool
 ) -> None:
     """By the time it resumes, its job is committed and the output replaced. It may only delete its own files."""
-    first = Run(cluster, tmp_path, "reduce")
+    first = Run(impatient, tmp_path, "reduce")
     first.wait_at_gate("reduce", 4)
-    zombie = cluster.workers[0]
-    pids = cluster.pause(zombie)
+    zombie = impatient.workers[0]
+    pids = impatient.pause(zombie)
     first.gate.open("reduce")
     first.check()
-    with Client.from_dir(cluster.directory, settings=EACH_FILE_A_MAP) as client:
+    with Client.from_dir(impatient.directory, settings=EACH_FILE_A_MAP) as client:
         text = make_text(tmp_path / "in2", files=3, lines=20)
         params = first.gate.params
         second = client.submit(
             held, input=text.directory, output=first.output, reducers=2, params=params, if_exists="replace"
         )
-        check_output(cluster, second.ended(120, cleanup=True), text)
+        check_output(impatient, second.ended(120, cleanup=True), text)
     before = hashes(first.output)
     if slots_first:  # They finish writing and request a seal before the agent learns that its session has ended.
-        cluster.resume(pids[1:])
+        impatient.resume(pids[1:])
         time.sleep(1.0)
         assert hashes(first.output) == before
-    cluster.resume(pids)
-    wait_until(lambda: state_of(cluster, 0) == "live", what="the resumed worker's new session")
-    home = cluster.directory / "worker-0"
+    impatient.resume(pids)
+    wait_until(lambda: state_of(impatient, 0) == "live", what="the resumed worker's new session")
+    home = impatient.directory / "worker-0"
     wait_until(
         lambda: not [path for path in home.glob(f"*/{first.handle.id}*") if path.parent.name != "responses"],
         what="the end of the zombie's files",
@@ -206,32 +221,32 @@ def test_zombie_worker_does_not_modify_replaced_output(
     assert hashes(first.output) == before
     check_no_temporary_files(first.output)
     assert not [pid for pid in pids if pid != zombie.pid and first.handle.id in command_of(pid)]
-    cluster.kill_worker(1)
-    third = Run(cluster, tmp_path / "third")
+    impatient.kill_worker(1)
+    third = Run(impatient, tmp_path / "third")
     third.check()
 
 
-def test_setup_resumed_after_job_end_leaves_no_files(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_setup_resumed_after_job_end_leaves_no_files(impatient: LocalCluster, tmp_path: Path) -> None:
     """It recreates the staging directory of a cleaned-up job, which nothing else would ever delete."""
-    cluster.kill_worker(0)
-    cluster.start_missing(env={"JOBRUNNER_FAILPOINTS": "commit.setup.before=pause"})
-    cluster.kill_worker(1)  # Give it the newer session, so that the setup goes to the other worker.
-    cluster.start_missing(env={})
-    run = Run(cluster, tmp_path)
-    wait_until(lambda: stopped_slots(cluster, 0), what="a paused setup")
-    slots = stopped_slots(cluster, 0)
-    pids = cluster.pause(cluster.workers[0])
+    impatient.kill_worker(0)
+    impatient.start_missing(env={"JOBRUNNER_FAILPOINTS": "commit.setup.before=pause"})
+    impatient.kill_worker(1)  # Give it the newer session, so that the setup goes to the other worker.
+    impatient.start_missing(env={})
+    run = Run(impatient, tmp_path)
+    wait_until(lambda: stopped_slots(impatient, 0), what="a paused setup")
+    slots = stopped_slots(impatient, 0)
+    pids = impatient.pause(impatient.workers[0])
     run.handle.kill()
     assert run.handle.ended(120, cleanup=True).state == JobState.KILLED
     check_no_temporary_files(run.output)
-    cluster.resume(slots)
+    impatient.resume(slots)
     wait_until(
         lambda: [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="the recreated staging directory"
     )
-    cluster.resume(pids)
+    impatient.resume(pids)
     wait_until(lambda: not [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="its cleanup")
-    wait_until(lambda: state_of(cluster, 0) == "live", what="the resumed worker's new session")
-    cluster.kill_worker(0)  # This also clears its failpoint.
+    wait_until(lambda: state_of(impatient, 0) == "live", what="the resumed worker's new session")
+    impatient.kill_worker(0)  # This also clears its failpoint.
     time.sleep(0.5)
     check_no_temporary_files(run.output)
 
@@ -273,7 +288,7 @@ def test_corrupt_map_output_is_recomputed(pausing: LocalCluster, tmp_path: Path,
         harm(blocks[0])
     wake_until_ended(run)
     stages = run.check()
-    assert attempts_run(stages["map"]) == MAPS + 2
+    assert stages["map"].attempts["started"] == MAPS + 2
     assert stages["reduce"].attempts["failed"] == 0
 
 

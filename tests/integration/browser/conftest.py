@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 pytest.importorskip("playwright", reason="the web UI tests need the test-all extra")
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
@@ -25,7 +26,7 @@ WAIT_MS = 60_000  # The machine may be busy with other tests.
 expect.set_options(timeout=WAIT_MS)
 # One map task per file, so that tests can count them.
 SETTINGS = {"input.split_files_max": 1, "attempt.failures_max": 2, "attempt.speculation_percent": 0,
-            "session.ttl_ms": 2000, "session.heartbeat_ms": 200, "cluster.start_timeout_ms": 120_000}  # fmt: skip
+            **LONG_LEASES, "session.heartbeat_ms": 200, "cluster.start_timeout_ms": 120_000}  # fmt: skip
 
 
 @pytest.fixture(scope="package")  # Its event loop would interfere with other packages' clusters.

@@ -1,6 +1,5 @@
 """The web UI shows very large jobs without causing a leader election."""
 
-import re
 from itertools import count
 
 import pytest
@@ -73,8 +72,7 @@ def test_million_tasks_are_drawn_on_demand(job: str, visit: Visit) -> None:
     page.get_by_role("button", name="Load the timeline of 1,000,000 tasks").click()
     expect(page.locator("job-timeline canvas").first).to_be_visible()
     page.get_by_text("As a table").click()
-    # The real job's history adds its preempted attempts, if any.
-    expect(page.get_by_text(re.compile(r"The 200 longest of 1,000,\d{3} attempts"))).to_be_visible()
+    expect(page.get_by_text("The 200 longest of 1,000,000 attempts")).to_be_visible()
     rows = count(40)
 
     def says_what_it_is() -> bool:

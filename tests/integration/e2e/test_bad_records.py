@@ -11,6 +11,7 @@ from jobrunner import Csv, Job, Sum, TaskError, TotalOrder, open_output
 from jobrunner.commit.reader import verify_output
 from jobrunner.spec.load import load_settings
 from jobrunner.testing import LocalCluster, run_inline
+from tests.support.crash_cluster import LONG_LEASES
 
 ROWS = [f"{number},{'n/a' if number % 50 == 7 else number}" for number in range(200)]
 ROWS[60] = "60"  # The reader rejects this row; the map function rejects those with n/a.
@@ -24,7 +25,7 @@ def prices(row: dict[str, str]) -> Iterator[tuple[str, int]]:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
     settings = load_settings(None, ["input.bad_records=keep", "input.bad_records_max=5", "input.split_bytes=300"])
-    with LocalCluster(masters=1, workers=2, settings=settings) as started:
+    with LocalCluster(masters=1, workers=2, settings=LONG_LEASES | settings) as started:
         yield started
 
 

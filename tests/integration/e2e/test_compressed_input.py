@@ -11,6 +11,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 LINES = [f"{number:05}" for number in range(5_000)]
 TEXT = "\n".join(LINES).encode()
@@ -18,7 +19,7 @@ TEXT = "\n".join(LINES).encode()
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1, slots=2, settings={"input.split_bytes": 1_000}) as made:
+    with LocalCluster(masters=1, workers=1, slots=2, settings=LONG_LEASES | {"input.split_bytes": 1_000}) as made:
         yield made
 
 

@@ -15,6 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster, check_input_format, run_inline
+from tests.support.crash_cluster import LONG_LEASES
 
 FORMAT = """
 import jobrunner as jr
@@ -127,7 +128,7 @@ def word_of_row(row: tuple[int, str]) -> list[str]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1) as made:
+    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES) as made:
         yield made
 
 

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 TASKS = 4
 MAIN_GUARD = 'move this under `if __name__ == "__main__":`'
@@ -35,7 +36,9 @@ def submit(job, name="out"):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("imported") / "cluster"
-    with LocalCluster(masters=1, workers=2, slots=1, directory=directory, settings={"attempt.failures_max": 2}) as made:
+    with LocalCluster(
+        masters=1, workers=2, slots=1, directory=directory, settings=LONG_LEASES | {"attempt.failures_max": 2}
+    ) as made:
         yield made
 
 

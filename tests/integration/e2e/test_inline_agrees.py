@@ -7,12 +7,15 @@ import pytest
 
 from jobrunner import JobHandle, TaskError, open_output
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 from tests.support.generated_jobs import COUNTERS, POISON, Case, Outcome
 
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1, settings={"attempt.failures_max": 1, "input.split_files_max": 1}) as made:
+    with LocalCluster(
+        masters=1, workers=1, settings=LONG_LEASES | {"attempt.failures_max": 1, "input.split_files_max": 1}
+    ) as made:
         yield made
 
 

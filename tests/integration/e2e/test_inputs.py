@@ -14,6 +14,7 @@ import pytest
 from jobrunner import Client, File, Input, Job, Sum, TaskError, open_output, task
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
+from tests.support.crash_cluster import LONG_LEASES
 
 SCRIPT = """
 import enum, sys
@@ -48,7 +49,7 @@ if __name__ == "__main__":
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=3, workers=2, settings={"attempt.failures_max": 2}) as made:
+    with LocalCluster(masters=3, workers=2, settings=LONG_LEASES | {"attempt.failures_max": 2}) as made:
         yield made
 
 

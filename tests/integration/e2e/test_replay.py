@@ -12,6 +12,7 @@ import pytest
 
 from jobrunner import Job, param
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -35,7 +36,9 @@ LINES = ["a b", "bad c", "c a"]
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("replay")
-    with LocalCluster(masters=1, workers=1, directory=home / "cluster", settings={"attempt.failures_max": 1}) as made:
+    with LocalCluster(
+        masters=1, workers=1, directory=home / "cluster", settings=LONG_LEASES | {"attempt.failures_max": 1}
+    ) as made:
         yield made
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from jobrunner import Job, open_output
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 RUN = [str(Path(sys.executable).with_name("jobrunner")), "run"]
 
@@ -46,7 +47,7 @@ def test_table_parts_share_one_schema(tmp_path: Path) -> None:
     """Readers use the first part's schema, and here one part is empty, one has only None, and two have prices."""
     (tmp_path / "in.txt").write_text("1 none\n2 1.5\n3 1.55\n")
     job = Job(map=prices, reduce=first, output_format="parquet", partition=lambda key, reducers: key)
-    with LocalCluster(masters=1, workers=1) as cluster:
+    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES) as cluster:
         result = cluster.client.submit(
             job, input=tmp_path / "in.txt", output=tmp_path / "out", reducers=4, job_id=None
         ).wait()

@@ -19,6 +19,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 from tests.support.local_jobs import run_locally
 
 TEXTS = ["plain", "a b", "a/b", "a=b", "100%", "%41", "a+b", "größe", "日本", "a.b", "a_b", "~", "'\"", "a\tb\n"]
@@ -32,7 +33,7 @@ EXPECTED = [row | {"day": str(row["day"])} for row in ROWS]
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1, slots=1, settings={"input.split_files_max": 1}) as made:
+    with LocalCluster(masters=1, workers=1, slots=1, settings=LONG_LEASES | {"input.split_files_max": 1}) as made:
         yield made
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from jobrunner import JobHandle
 from jobrunner.testing import LocalCluster
+from tests.support.crash_cluster import LONG_LEASES
 
 
 @pytest.fixture(scope="module")
@@ -18,7 +19,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("code")
     monkeypatch = pytest.MonkeyPatch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(home / "cache"))
-    with LocalCluster(masters=1, workers=1, directory=home / "cluster", settings={"attempt.failures_max": 1}) as made:
+    with LocalCluster(
+        masters=1, workers=1, directory=home / "cluster", settings=LONG_LEASES | {"attempt.failures_max": 1}
+    ) as made:
         yield made
     monkeypatch.undo()
 

@@ -16,7 +16,7 @@ from jobrunner.errors import SpecError
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import process_state, worker_of
-from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on
+from tests.support.store_torture import KILLED, Poller, StoreTestbed, testbed_on
 from tests.support.stores.gcs_server import gcs_endpoint
 
 # One job crashes at each kind of step, and its publisher three times (the task limit). Other cases are optional.
@@ -28,7 +28,7 @@ STRUCK = [
 
 
 @pytest.fixture(scope="module", params=["gcs", "fake-gcs", "azurite"])
-def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTestbed]:
     root = tmp_path_factory.mktemp(request.param)
     if request.param == "gcs":
         with gcs_endpoint() as endpoint:
@@ -42,13 +42,12 @@ def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.fixture
-def torn(shared: Testbed) -> Iterator[Testbed]:
-    with ready(shared):
-        yield shared
+def torn(shared: StoreTestbed) -> StoreTestbed:
+    return shared.ready(workers=2)
 
 
 @pytest.mark.parametrize("points", STRUCK, ids=lambda points: points[0])
-def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: list[str]) -> None:
+def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
     for point in points:
@@ -56,11 +55,11 @@ def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: lis
     with Poller(torn.store, path, torn.text.counts):
         status = torn.submit(path).ended(240, cleanup=True)
     assert all(map(torn.faults.fired, points))
-    torn.check(status)
+    torn.check_output(status)
     assert {word: int(count) for word, count in open_output(status.output)} == torn.text.counts
 
 
-def test_output_is_replaced_or_rejected_before_any_work(torn: Testbed) -> None:
+def test_output_is_replaced_or_rejected_before_any_work(torn: StoreTestbed) -> None:
     """A store without conditional overwrites could lose another job's output."""
     path = torn.new_output()
     status = torn.submit(path).ended(240, cleanup=True)
@@ -72,10 +71,10 @@ def test_output_is_replaced_or_rejected_before_any_work(torn: Testbed) -> None:
     else:
         with pytest.raises(SpecError, match="no conditional overwrite"):
             torn.submit(path, replace=True)
-    torn.check(status)
+    torn.check_output(status)
 
 
-def test_stale_publisher_changes_nothing(torn: Testbed) -> None:
+def test_stale_publisher_changes_nothing(torn: StoreTestbed) -> None:
     """A paused machine resumes just before its final request."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.before", "pause")
@@ -84,15 +83,15 @@ def test_stale_publisher_changes_nothing(torn: Testbed) -> None:
         slot = torn.faults.wait_paused("commit.publish.before")
         stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
         status = handle.ended(240, cleanup=True)
-        torn.check(status)
+        torn.check_output(status)
         torn.cluster.resume([slot])
         wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
         torn.cluster.resume(stopped)
         wait_until(lambda: not process_state(slot), what="the zombie to exit")
-    torn.check(status)
+    torn.check_output(status)
 
 
-def test_failed_job_preserves_existing_files(torn: Testbed) -> None:
+def test_failed_job_preserves_existing_files(torn: StoreTestbed) -> None:
     """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files remain."""
     path = torn.new_output()
     torn.faults.arm("commit.setup.after", "pause")

@@ -4,7 +4,6 @@ import gc
 import os
 import weakref
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +20,7 @@ from jobrunner.commit.registry import choose_committer, committer_for
 from jobrunner.errors import CommitRefused, Refused, SpecError, StageGone
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import JobStatus
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import IfExists, OutputTarget
 from jobrunner.storage import native_hdfs
@@ -31,15 +31,16 @@ from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.locations import locate_files
 from jobrunner.submission.prepare import make_request
 from jobrunner.submission.prepare import prepare as prepare_job
-from jobrunner.testing.local import LocalCluster, wait_until
+from jobrunner.testing.local import wait_until
 from tests.support.commit_fixtures import make_plan, no_sleep, open_location, prepare, run_attempt, run_job
-from tests.support.crash_cluster import SETTINGS, Text, cluster_for, make_text
-from tests.support.crash_faults import Faults, make_ready, process_state, worker_of
+from tests.support.crash_cluster import SETTINGS, SHORT_LEASES
+from tests.support.crash_faults import process_state, worker_of
 from tests.support.crash_jobs import wordcount
 from tests.support.store_torture import KILLED, Poller
 from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.mini_hdfs import BLOCK_BYTES, MiniHdfs
 from tests.support.stores.trees import FakeTree, MovesInside
+from tests.support.testbed import Testbed
 
 SCHEMES = ["hdfs", "webhdfs"]
 KINDS = [*SCHEMES, "fake", "fake inside", "httpfs"]
@@ -274,15 +275,10 @@ def test_errors_are_one_line(hdfs: MiniHdfs, monkeypatch: pytest.MonkeyPatch) ->
 # --- jobs, with faults -----------------------------------------------------------------------------------------------
 
 
-@dataclass
-class Testbed:
-    __test__ = False
+class HdfsTestbed(Testbed):
     hdfs: MiniHdfs
-    cluster: LocalCluster
-    faults: Faults
-    text: Text
 
-    def submit(self, scheme: str, path: str, *, replace: bool = False) -> JobHandle:
+    def submit_to(self, scheme: str, path: str, *, replace: bool = False) -> JobHandle:
         root = self.hdfs.urls[scheme]
         settings = resolve_settings(SETTINGS | ({"output.publish_attempts_max": 300} if scheme == "webhdfs" else {}))
         options: Any = {"output": f"{root}{path}", "reducers": 3, "if_exists": "replace" if replace else "error"}
@@ -292,9 +288,7 @@ class Testbed:
     def poller(self, path: str, *, replaces: bool = False) -> Poller:
         return Poller(open_store(f"{self.hdfs.urls['hdfs']}/")[0], path, self.text.counts, replaces=replaces)
 
-    def check(self, handle: JobHandle) -> None:
-        """Wait for a job, and assert that its output is correct and complete, with no leftovers next to it."""
-        status = handle.ended(200, cleanup=True)
+    def check_output(self, status: JobStatus) -> None:
         assert status.state == JobState.COMMITTED and not status.warnings, status.error
         output = open_output(status.output)
         assert output.job == status.id and verify_output(status.output).ok
@@ -304,20 +298,18 @@ class Testbed:
 
 
 @pytest.fixture(scope="module")
-def shared(hdfs: MiniHdfs, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+def shared(hdfs: MiniHdfs, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HdfsTestbed]:
     root = tmp_path_factory.mktemp("hdfs-jobs")
-    faults, text = Faults(root / "faults"), make_text(root / "in", files=2, lines=50)
-    for file in text.directory.iterdir():
-        put(f"{hdfs.urls['hdfs']}/words/{file.name}", file.read_bytes())
-    with cluster_for(root, workers=2, slots=1, env=faults.env) as cluster:
-        yield Testbed(hdfs, cluster, faults, text)
+    with HdfsTestbed.running(root, SETTINGS | SHORT_LEASES, workers=2, slots=1) as testbed:
+        testbed.hdfs = hdfs
+        for file in testbed.text.directory.iterdir():
+            put(f"{hdfs.urls['hdfs']}/words/{file.name}", file.read_bytes())
+        yield testbed
 
 
 @pytest.fixture
-def bed(shared: Testbed) -> Testbed:
-    shared.faults.clear()
-    make_ready(shared.cluster, workers=2)
-    return shared
+def bed(shared: HdfsTestbed) -> HdfsTestbed:
+    return shared.ready(workers=2)
 
 
 @pytest.fixture
@@ -336,14 +328,16 @@ def cases(values: list[Any], in_ci: tuple[str, int]) -> list[Any]:
 
 
 @pytest.mark.parametrize(("scheme", "points"), cases(KILLED, ("hdfs", 0)))
-def test_killed_steps_are_finished_by_other_processes(bed: Testbed, path: str, scheme: str, points: list[str]) -> None:
+def test_killed_steps_are_finished_by_other_processes(
+    bed: HdfsTestbed, path: str, scheme: str, points: list[str]
+) -> None:
     replace = "commit.replace.moved" in points
     if replace:
-        bed.check(bed.submit(scheme, path))
+        bed.check(bed.submit_to(scheme, path))
     for point in points:
         bed.faults.arm(point, "kill")
     with bed.poller(path, replaces=replace):
-        bed.check(bed.submit(scheme, path, replace=replace))
+        bed.check(bed.submit_to(scheme, path, replace=replace))
     assert all(map(bed.faults.fired, points))
     assert open_output(f"{bed.hdfs.urls[scheme]}{path}").arrow().count_rows() == len(bed.text.counts)
 
@@ -354,12 +348,12 @@ RESTARTS = ["commit.replace.moved", "commit.move.one"]
 @pytest.mark.parametrize(
     ("scheme", "point"), [*cases(RESTARTS, ("hdfs", 0)), cases(["commit.attempt.mkdir"], ("", 0))[0]]
 )
-def test_commit_survives_name_node_restart(bed: Testbed, path: str, scheme: str, point: str) -> None:
+def test_commit_survives_name_node_restart(bed: HdfsTestbed, path: str, scheme: str, point: str) -> None:
     """The step goes on while the NameNode is down, and then meets its safe mode. webhdfs:// needs more attempts."""
-    bed.check(bed.submit(scheme, path))
+    bed.check(bed.submit_to(scheme, path))
     bed.faults.arm(point, "pause")
     with bed.poller(path, replaces=True):
-        handle = bed.submit(scheme, path, replace=True)
+        handle = bed.submit_to(scheme, path, replace=True)
         slot = bed.faults.wait_paused(point)
         with bed.hdfs.name_node_down():
             bed.cluster.resume([slot])
@@ -368,12 +362,12 @@ def test_commit_survives_name_node_restart(bed: Testbed, path: str, scheme: str,
 
 @pytest.mark.extended
 @pytest.mark.parametrize("point", ["commit.move.one", "commit.replace.moved", "commit.publish.before"])
-def test_stale_publisher_changes_nothing(bed: Testbed, path: str, point: str) -> None:
+def test_stale_publisher_changes_nothing(bed: HdfsTestbed, path: str, point: str) -> None:
     """A paused machine resumes just before its next request, after another worker has published the output."""
-    bed.check(bed.submit("hdfs", path))
+    bed.check(bed.submit_to("hdfs", path))
     bed.faults.arm(point, "pause")
     with bed.poller(path, replaces=True):
-        handle = bed.submit("hdfs", path, replace=True)
+        handle = bed.submit_to("hdfs", path, replace=True)
         slot = bed.faults.wait_paused(point)
         stopped = bed.cluster.pause(bed.cluster.workers[worker_of(bed.cluster, slot)])
         bed.check(handle)
@@ -385,12 +379,12 @@ def test_stale_publisher_changes_nothing(bed: Testbed, path: str, point: str) ->
 
 
 @pytest.mark.extended
-def test_refused_publication_is_withdrawn_despite_crashes(bed: Testbed, path: str) -> None:
+def test_refused_publication_is_withdrawn_despite_crashes(bed: HdfsTestbed, path: str) -> None:
     """A foreign file that appears at the output is preserved, and none of the job's files remain."""
     for point in ("commit.retract.trash", "commit.retract.after"):
         bed.faults.arm(point, "kill")
     bed.faults.arm("commit.setup.after", "pause")
-    handle = bed.submit("hdfs", path)
+    handle = bed.submit_to("hdfs", path)
     slot = bed.faults.wait_paused("commit.setup.after")
     put(f"{bed.hdfs.urls['hdfs']}{path}/foreign", b"x")
     bed.cluster.resume([slot])

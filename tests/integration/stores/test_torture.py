@@ -12,7 +12,7 @@ from jobrunner.protocol.client import JobState
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
-from tests.support.store_torture import KILLED, Poller, Testbed, ready, testbed_on
+from tests.support.store_torture import KILLED, Poller, StoreTestbed, testbed_on
 from tests.support.stores.servers import StoreServer
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
@@ -25,15 +25,14 @@ ZOMBIES = [
 
 
 @pytest.fixture(scope="module")
-def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testbed]:
+def shared(seaweed_server: StoreServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoreTestbed]:
     with testbed_on(seaweed_server.env, tmp_path_factory.mktemp("torture"), "s3") as made:
         yield made
 
 
 @pytest.fixture
-def torn(shared: Testbed) -> Iterator[Testbed]:
-    with ready(shared):
-        yield shared
+def torn(shared: StoreTestbed) -> StoreTestbed:
+    return shared.ready(workers=2)
 
 
 def test_kill_points_cover_all_steps() -> None:
@@ -44,7 +43,7 @@ def test_kill_points_cover_all_steps() -> None:
 
 
 @pytest.mark.parametrize("points", KILLED, ids=lambda points: points[0])
-def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: list[str]) -> None:
+def test_killed_steps_are_finished_by_other_processes(torn: StoreTestbed, points: list[str]) -> None:
     """Each step must be safe to repeat from any point, or a crash would lose or duplicate output."""
     path = torn.new_output()
     replace = "commit.replace.moved" in points
@@ -55,11 +54,11 @@ def test_killed_steps_are_finished_by_other_processes(torn: Testbed, points: lis
     with Poller(torn.store, path, torn.text.counts, replaces=replace):
         status = torn.submit(path, replace=replace).ended(120, cleanup=True)
     assert all(map(torn.faults.fired, points))
-    torn.check(status)
+    torn.check_output(status)
 
 
 @pytest.mark.parametrize("point", ZOMBIES)
-def test_stale_worker_changes_nothing(torn: Testbed, point: str) -> None:
+def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
     """A paused machine resumes just before its next request, which must not affect the output."""
     path = torn.new_output()
     replace = point == "commit.replace.moved"
@@ -71,7 +70,7 @@ def test_stale_worker_changes_nothing(torn: Testbed, point: str) -> None:
         slot = torn.faults.wait_paused(point)
         stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
         status = handle.ended(120, cleanup=True)
-        torn.check(status)
+        torn.check_output(status)
         if point == "commit.setup.before":  # A kill between reservation and marker leaks an upload until gc.
             torn.faults.arm("commit.setup.after", "pause")
             torn.cluster.resume([slot])
@@ -83,14 +82,14 @@ def test_stale_worker_changes_nothing(torn: Testbed, point: str) -> None:
         wait_until(lambda: not process_state(slot), what="the zombie to exit")
         # The stale setup has recreated the staging files; its agent then learns that the job has finished.
         wait_until(lambda: is_alone(torn.store, path), what="deletion of its stale files")
-    torn.check(status)
+    torn.check_output(status)
 
 
 def is_alone(store: ObjectStore, path: str) -> bool:
     return len(store.list_files(path)) == 4 and store.uploads(path) == []
 
 
-def test_refused_publication_is_withdrawn_despite_crashes(torn: Testbed) -> None:
+def test_refused_publication_is_withdrawn_despite_crashes(torn: StoreTestbed) -> None:
     """A foreign _SUCCESS that appears at the output is preserved, and none of the job's files or uploads remain."""
     path = torn.new_output()
     for point in RETRACTING:
@@ -107,7 +106,7 @@ def test_refused_publication_is_withdrawn_despite_crashes(torn: Testbed) -> None
     assert torn.store.read(f"{path}/_SUCCESS")[0] == b"foreign"
 
 
-def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Testbed) -> None:
+def test_worker_and_leader_killed_during_publication_leave_one_output(torn: StoreTestbed) -> None:
     """Both die between the final request and its report."""
     path = torn.new_output()
     torn.faults.arm("commit.publish.after", "pause")
@@ -117,13 +116,13 @@ def test_worker_and_leader_killed_during_publication_leave_one_output(torn: Test
         torn.cluster.kill_leader()
         kill_worker_of(torn.cluster, slot)
         status = handle.ended(120, cleanup=True)
-    torn.check(status)
+    torn.check_output(status)
 
 
-def test_credentials_appear_in_no_cluster_files(torn: Testbed, seaweed_server: StoreServer) -> None:
+def test_credentials_appear_in_no_cluster_files(torn: StoreTestbed, seaweed_server: StoreServer) -> None:
     """Logs, master state and manifests are visible to users without write access to the store."""
     path = torn.new_output()
-    torn.check(torn.submit(path).ended(120, cleanup=True))
+    torn.check_output(torn.submit(path).ended(120, cleanup=True))
     secret = seaweed_server.env["AWS_SECRET_ACCESS_KEY"].encode()
     for file in torn.cluster.directory.rglob("*"):
         assert not file.is_file() or secret not in file.read_bytes(), file

@@ -18,6 +18,7 @@ from jobrunner.protocol.worker import (
     Forget,
     Instruct,
     LossKind,
+    MapDone,
     OutputDone,
     Verdict,
     WorkerHeartbeat,
