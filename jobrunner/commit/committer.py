@@ -234,6 +234,15 @@ def _set_up(committer: OutputCommitter, action: Callable[[], None]) -> None:
 _tested_devices: set[int | None] = set()  # Cached across jobs.
 
 
+def _check_permission(directory: str) -> None:
+    """Raise the OSError that creating a file in a local directory would raise."""
+    if os.access(directory, os.W_OK | os.X_OK):
+        return
+    is_read_only = os.statvfs(directory).f_flag & os.ST_RDONLY
+    number = errno.EROFS if is_read_only else errno.EACCES
+    raise OSError(number, os.strerror(number), directory)
+
+
 class DirectoryCommitter(OutputCommitter):
     """A committer that publishes by renaming a directory on a POSIX file system."""
 
@@ -254,7 +263,9 @@ class DirectoryCommitter(OutputCommitter):
             self.paths = staging_paths(plan.output.url, plan.job)
         self._plan = plan
         self._disk = disk or PosixDisk()
-        self._tested = _tested_devices if disk is None else None
+        self._tested = None
+        if disk is None:
+            self._tested = _tested_devices
         self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
 
     @classmethod
@@ -291,17 +302,13 @@ class DirectoryCommitter(OutputCommitter):
     def check_writable(self, *, thorough: bool) -> None:
         paths = self.paths
         disk = self._disk
-        places = [os.path.dirname(staging.find_sentinel(paths, disk) or paths.output)]
+        sentinel = staging.find_sentinel(paths, disk)
+        places = [os.path.dirname(sentinel or paths.output)]
         if thorough and disk.stat(paths.temporary) is not None:
             places += [paths.parent, paths.temporary]
         if isinstance(disk, PosixDisk):
             for place in places:
-                if not os.access(place, os.W_OK | os.X_OK):
-                    if os.statvfs(place).f_flag & os.ST_RDONLY:
-                        number = errno.EROFS
-                    else:
-                        number = errno.EACCES
-                    raise OSError(number, os.strerror(number), place)
+                _check_permission(place)
         elif thorough:
             probe = os.path.join(places[-1], f".probe-{uuid.uuid4().hex}")
             disk.mkdir(probe)
@@ -372,7 +379,8 @@ class RenameCommitter(DirectoryCommitter):
         store, path = open_store(output)
         if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
             return ObjectStoreCommitter.open_location(url)
-        return DirectoryOutput(path, RenameDisk(open_tree(output)[0], refuses=False))  # False is always safe.
+        tree, _ = open_tree(output)
+        return DirectoryOutput(path, RenameDisk(tree, refuses=False))  # False is always safe.
 
 
 # --- object stores ---------------------------------------------------------------------------------------------------
@@ -386,14 +394,13 @@ class ObjectStoreCommitter(OutputCommitter):
     ) -> None:
         output = plan.output
         if store is None:
-            opened, path = open_store(output.url)
+            store, path = open_store(output.url)
         else:
-            opened, path = (store, output.url.partition("://")[2])
+            _, _, path = output.url.partition("://")
         self.paths = StorePaths(output.url, path, plan.job)
-        if output.commit == opened.kind:
-            self.store = opened
-        else:
-            self.store = ManifestStore(opened)
+        if output.commit != store.kind:  # The store could release files, but the job leaves them in place.
+            store = ManifestStore(store)
+        self.store = store
         self._plan = plan
         self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
         self._shown = shown_url(output.url)

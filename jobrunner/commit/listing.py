@@ -56,7 +56,13 @@ def is_summarized(winner: Winner) -> bool:
 
 def expand(winners: Iterable[Winner], read_listing: Callable[[Winner], bytes]) -> list[Winner]:
     """Return the winners with all their files. Raises CorruptData, and propagates errors from `read_listing`."""
-    return [_expanded(winner, read_listing(winner)) if is_summarized(winner) else winner for winner in winners]
+    expanded = []
+    for winner in winners:
+        if is_summarized(winner):
+            expanded.append(_expanded(winner, read_listing(winner)))
+        else:
+            expanded.append(winner)
+    return expanded
 
 
 def _expanded(winner: Winner, data: bytes) -> Winner:

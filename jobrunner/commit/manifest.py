@@ -8,7 +8,6 @@ _SUCCESS is the manifest for readers. If it exists, so do all the files that it 
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 import msgspec
 
@@ -64,7 +63,7 @@ class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes: int
     checksum: str
     path: str = ""
-    types: list[Any] = []
+    types: list[ColumnType] = []
 
 
 class RowSchema(msgspec.Struct, frozen=True):
@@ -190,10 +189,15 @@ def partitions_of(files: Iterable[tuple[str, str]]) -> dict[tuple[str, str], str
 
 def refuse_dropped_partitions(record: CommitRecord, old: Iterable[Part]) -> None:
     """Raise CommitRefused if `replace` would drop partitions of the old output. The record must have all its files."""
-    if record.if_exists == "replace" and (before := partitions_of((part.output, part.name) for part in old)):
-        after = partitions_of((file.output, file.file) for winner in record.winners for file in winner.files)
-        if dropped := [name for key, name in before.items() if key not in after]:
-            raise CommitRefused(describe_dropped(shown_url(record.output), dropped), url=record.output)
+    if record.if_exists != "replace":
+        return
+    before = partitions_of((part.output, part.name) for part in old)
+    if not before:
+        return
+    after = partitions_of((file.output, file.file) for winner in record.winners for file in winner.files)
+    dropped = [name for key, name in before.items() if key not in after]
+    if dropped:
+        raise CommitRefused(describe_dropped(shown_url(record.output), dropped), url=record.output)
 
 
 def describe_dropped(output: str, partitions: Sequence[str]) -> str:
@@ -228,11 +232,13 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
 
     `path_of` returns a file's path relative to the output, for committers that do not give files their part names.
     """
-    files = [
-        _part(winner, file, path_of(winner, file) if path_of else "")
-        for winner in record.winners
-        for file in winner.files
-    ]
+    files = []
+    for winner in record.winners:
+        for file in winner.files:
+            path = ""
+            if path_of is not None:
+                path = path_of(winner, file)
+            files.append(_part(winner, file, path))
     parts = [file for file in files if file.output == MAIN_OUTPUT]
     bad = [file for file in files if file.output == BAD_RECORDS]
     named = [file for file in files if file.output not in (MAIN_OUTPUT, BAD_RECORDS)]
@@ -257,12 +263,14 @@ def _row_schemas(record: CommitRecord) -> list[RowSchema]:
     columns: dict[str, dict[str, ColumnType]] = {}
     files = (file for winner in record.winners for file in winner.files if is_row_schema(file.schema))
     for output, schema, types in dict.fromkeys((file.output, file.schema, file.types) for file in files):
-        if types:
-            header = json.loads(schema)
-            names = columns.get(output) or ({} if WHOLE_ROW in header else dict.fromkeys(header, "null"))
-            columns[output] = merge_text_types(names, json.loads(types))
-        else:
-            columns[output] = json.loads(schema)
+        header = json.loads(schema)
+        if not types:
+            columns[output] = header
+            continue
+        known = columns.get(output, {})
+        if not known and WHOLE_ROW not in header:
+            known = dict.fromkeys(header, "null")  # The header determines the order of the columns.
+        columns[output] = merge_text_types(known, json.loads(types))
     return [RowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
 
 
@@ -303,13 +311,13 @@ def listed_names(data: bytes) -> set[str]:
         value = values.pop()
         if isinstance(value, dict):
             names |= {str(value[key]) for key in ("name", "path") if key in value}
-        values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+            values += value.values()
+        elif isinstance(value, list):
+            values += value
     formats = manifest.get("formats", ())
-    # They may be empty.
-    if len(formats) > 1:
+    outputs = set()
+    if len(formats) > 1:  # Each of several outputs has a directory, even if it has no parts.
         outputs = {f"{entry['output']}/" for entry in formats}
-    else:
-        outputs = set()
     return names | outputs | directories_of(names | outputs)
 
 
@@ -319,6 +327,9 @@ def listed_directories(names: Iterable[str]) -> set[str]:
 
 
 def _part(winner: Winner, file: OutputFile, path: str) -> Part:
+    types = []
+    if not is_row_schema(file.schema):  # The types of rows are in `Manifest.row_schemas`.
+        types = msgspec.json.decode(file.schema or file.types or b"[]")
     return Part(
         name=file.file,
         output=file.output,
@@ -329,7 +340,7 @@ def _part(winner: Winner, file: OutputFile, path: str) -> Part:
         bytes=file.bytes,
         checksum=file.checksum,
         path=path,
-        types=[] if is_row_schema(file.schema) else msgspec.json.decode(file.schema or file.types or b"[]"),
+        types=types,
     )
 
 

@@ -12,7 +12,7 @@ from collections.abc import Container, Iterator
 from functools import partial, reduce
 from itertools import chain, starmap
 from operator import and_
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
@@ -26,10 +26,18 @@ from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
 from jobrunner.formats.textual.lines import split_lines
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
+from jobrunner.spec.column_types import ColumnType
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_filesystem, open_input
 from jobrunner.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
+
+if TYPE_CHECKING:
+    import fsspec
+    import pyarrow as pa
+    import pyarrow.dataset as ds
+
+_READ_BYTES = 1 << 20
 
 
 class NoOutput(SpecError):
@@ -105,7 +113,7 @@ class Output(msgspec.Struct, frozen=True):
 
     def _checked(self, part: Part, file: BinaryIO) -> Iterator[bytes]:
         size = crc = 0
-        while data := file.read(1 << 20):
+        while data := file.read(_READ_BYTES):
             size += len(data)
             crc = crc32(data, crc)
             yield data
@@ -131,7 +139,8 @@ class Output(msgspec.Struct, frozen=True):
 
     def _format(self) -> OutputFormat:
         """Return the format of the parts. Raises SpecError if it is a custom format that is not available."""
-        if not (parts := self.parts):
+        parts = self.parts
+        if not parts:
             return self.format or output_format("text")
         format = self.format or _format_of(self.manifest, parts[0])
         is_printed = self.columns is not None and not format.writes_rows()  # See `OutputPlan.is_printed`.
@@ -139,29 +148,29 @@ class Output(msgspec.Struct, frozen=True):
             return output_format("jsonl")
         return format
 
-    def _stored(self, part: Part, columns: dict[str, Any]) -> StoredPart:
+    def _stored(self, part: Part, columns: dict[str, ColumnType]) -> StoredPart:
         file = InputFile(self.path(part), part.bytes, -1)
         opener = partial(self._open_checked, part)
         return StoredPart(
             name=part.name, file=file, types=part.types, blocks=partial(self.blocks, part), open=opener, columns=columns
         )
 
-    def _records(self, format: OutputFormat, part: Part) -> Iterator[Any]:
+    def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
             return format.read_back(self._stored(part, {}))
         return self._verify_empty(part)
 
-    def _rows(self, format: OutputFormat, part: Part, columns: dict[str, Any]) -> Iterator[Any]:
+    def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
         blank = dict.fromkeys(columns) | _partition_values(part, columns)
         return (blank | row if type(row) is dict else row for row in format.read_rows(self._stored(part, columns)))
 
-    def _verify_empty(self, part: Part) -> Iterator[Any]:
+    def _verify_empty(self, part: Part) -> Iterator[object]:
         with self._open_checked(part):
             yield from ()
 
-    def arrow(self, **options: Any) -> Any:
+    def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset over the parts.
 
         Rows have their own columns, followed by the partition columns. Text output has the columns `key` and `value`,
@@ -177,55 +186,61 @@ class Output(msgspec.Struct, frozen=True):
         if not parts:
             names = ("key", "value") if columns is None else columns
             return pyarrow.dataset.dataset(pyarrow.table({name: pyarrow.array([], "string") for name in names}))
-        filesystem, root = open_filesystem(self.url if not is_local(self.url) else f"file://{self.url}")
-        if compression_of(parts[0].name) == "snappy":
+        url = self.url
+        if is_local(url):
+            url = f"file://{url}"
+        filesystem, root = open_filesystem(url)
+        first = parts[0]
+        compression = compression_of(first.name)
+        if compression == "snappy":
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read Hadoop's Snappy files; use lines()")
-        if compression_of(parts[0].name) and not self.path(parts[0]).endswith((".gz", ".bz2")):
-            filesystem = _decompressing(filesystem, parts[0].name)
+        if compression and not self.path(first).endswith((".gz", ".bz2")):
+            filesystem = _decompressing(filesystem, first.name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
-            format = self._format()
-            if columns:
-                options["format"] = format.row_dataset_format(columns)
-            else:
-                options["format"] = format.dataset_format(parts[0].types)
-        if options["format"] is None:
-            raise SpecError(
-                f"{shown_url(self.url)}: Arrow cannot read {parts[0].name}; pass format=, or use open(part)"
-            )
-        if "schema" not in options:
-            is_uniform = columns and self._format().shares_schema
-            if is_uniform:
-                options["schema"] = None
-            else:
-                options["schema"] = _arrow_schema(paths, options, columns or {})
+            options["format"] = self._dataset_format(first, columns)
+        if "schema" not in options and not (columns and self._format().shares_schema):
+            options["schema"] = _arrow_schema(paths, options, columns or {})
         dataset = pyarrow.dataset.dataset(paths, **options)
-        if columns and "=" in parts[0].name:
+        if columns and "=" in first.name:
             return _with_partitions(dataset, parts, columns)
         return dataset
 
+    def _dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
+        if columns:
+            found = self._format().row_dataset_format(columns)
+        else:
+            found = self._format().dataset_format(part.types)
+        if found is None:
+            raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
+        return found
 
-def _partition_values(part: Part, columns: dict[str, Any]) -> dict[str, Any]:
+
+def _partition_values(part: Part, columns: dict[str, ColumnType]) -> dict[str, object]:
     return typed_values(path_columns(part.name), partition_types(part.name, columns))
 
 
-def _with_partitions(dataset: Any, parts: list[Part], columns: dict[str, Any]) -> Any:
+def _with_partitions(dataset: "ds.Dataset", parts: list[Part], columns: dict[str, ColumnType]) -> "ds.Dataset":
     """Add the partition columns to a dataset. Their values come from the manifest, since files may have other paths."""
     import pyarrow.dataset
 
     types = partition_types(parts[0].name, columns)
     schema = dataset.schema
     for name, kind in types.items():
-        schema = schema if name in schema.names else schema.append(pyarrow.field(name, kind))
+        if name not in schema.names:
+            schema = schema.append(pyarrow.field(name, kind))
 
-    def condition(name: str, value: Any) -> Any:
+    def condition(name: str, value: object) -> "ds.Expression":
         field = pyarrow.dataset.field(name)
         if value is None:
             return field.is_null()
         return field == pyarrow.scalar(value, schema.field(name).type)
 
-    partitions = [reduce(and_, starmap(condition, _partition_values(part, columns).items())) for part in parts]
+    partitions = []
+    for part in parts:
+        conditions = starmap(condition, _partition_values(part, columns).items())
+        partitions.append(reduce(and_, conditions))
     return pyarrow.dataset.FileSystemDataset.from_paths(
         dataset.files, schema, dataset.format, dataset.filesystem, partitions
     )
@@ -253,7 +268,9 @@ def open_output(
     names = manifest.outputs
     if name not in names:
         raise SpecError(f"name: found {name!r}, allowed: {', '.join(names)} (the outputs at {shown_url(output)})")
-    return Output(output, manifest, name, None if format is None else output_format(format))
+    if format is None:
+        return Output(output, manifest, name)
+    return Output(output, manifest, name, output_format(format))
 
 
 def _check_links(output: str, manifest: Manifest) -> None:
@@ -286,7 +303,7 @@ def _check_kept_files(output: str, manifest: Manifest) -> None:
         raise CorruptData(f"{message}; {manifest.job} failed, or they were deleted", url=output)
 
 
-def _decompressing(filesystem: Any, name: str) -> Any:
+def _decompressing(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs.FileSystem":
     """Wrap a filesystem to decompress files with the codec of the part `name`. Each part is read into memory.
 
     Arrow detects compression only from a .gz or .bz2 suffix, which hidden names lack.
@@ -296,14 +313,15 @@ def _decompressing(filesystem: Any, name: str) -> Any:
     from jobrunner.storage.compression import decompressed_blocks
 
     class Decompressing(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
-        def open_input_file(self, path: str) -> Any:
+        def open_input_file(self, path: str) -> "pa.NativeFile":
             with filesystem.open(path, "rb") as file:
-                return pyarrow.BufferReader(b"".join(decompressed_blocks(iter(lambda: file.read(1 << 20), b""), name)))
+                blocks = iter(lambda: file.read(_READ_BYTES), b"")
+                return pyarrow.BufferReader(b"".join(decompressed_blocks(blocks, name)))
 
     return pyarrow.fs.PyFileSystem(Decompressing(filesystem))
 
 
-def _arrow_schema(paths: list[str], options: dict[str, Any], columns: dict[str, Any]) -> Any:
+def _arrow_schema(paths: list[str], options: dict[str, object], columns: dict[str, ColumnType]) -> "pa.Schema":
     """Return a unified schema for all parts, whose column types may differ. `columns` are those of rows, if any."""
     import pyarrow.dataset
 
@@ -312,16 +330,17 @@ def _arrow_schema(paths: list[str], options: dict[str, Any], columns: dict[str, 
         return pyarrow.schema([(name, pyarrow.string()) for name in names])
     is_json = bool(columns) and options["format"] == "json"
 
-    def schema_of(path: str) -> Any:
+    def schema_of(path: str) -> "pa.Schema":
         found = pyarrow.dataset.dataset(path, **options).schema
         if is_json:
-            return pyarrow.schema(list(_written_type(pyarrow.struct(list(found)), columns)))
+            row_type = pyarrow.struct(list(found))
+            return pyarrow.schema(list(_written_type(row_type, columns)))
         return found
 
     return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
 
 
-def _written_type(found: Any, kind: Any) -> Any:
+def _written_type(found: "pa.DataType", kind: ColumnType) -> "pa.DataType":
     """Correct the type that Arrow has inferred from JSON, given the column type that the tasks recorded.
 
     Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
@@ -337,7 +356,9 @@ def _written_type(found: Any, kind: Any) -> Any:
             kinds = dict.fromkeys((field.name for field in found), kind)
         return pa.struct([field.with_type(_written_type(field.type, kinds.get(field.name))) for field in found])
     if pa.types.is_list(found):
-        return pa.list_(_written_type(found.value_type, kind[1] if isinstance(kind, list) and kind[1:] else kind))
+        if isinstance(kind, list) and len(kind) > 1:
+            kind = kind[1]  # The type of the items.
+        return pa.list_(_written_type(found.value_type, kind))
     name = str(kind).split()[0]
     if name in ("str", "datetime") and (pa.types.is_timestamp(found) or found in (pa.string(), pa.null())):
         return arrow_type(kind)
@@ -346,9 +367,6 @@ def _written_type(found: Any, kind: Any) -> Any:
     if pa.types.is_timestamp(found) and name != "date":
         return pa.string()
     return found
-
-
-_READ_BYTES = 1 << 20
 
 
 class VerifyReport(msgspec.Struct, frozen=True):
@@ -386,11 +404,10 @@ def verify_output(url: str) -> VerifyReport:
     for part in manifest.files:
         problems += part_problems(path, part, counts_lines=has_lines[part.output])
     listed = {part.name for part in manifest.all_parts if not part.path}
+    directories = listed_directories(listed)
     if len(manifest.outputs) > 1:
-        outputs = set(manifest.outputs)
-    else:
-        outputs = set()
-    for name in _visible_names(path, listed_directories(listed) | outputs):
+        directories.update(manifest.outputs)
+    for name in _visible_names(path, directories):
         if name not in listed:
             problems.append(f"{name} is not in the manifest")
     return VerifyReport(

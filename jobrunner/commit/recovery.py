@@ -174,11 +174,11 @@ def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPol
     """
     disk = disk or PosixDisk()
     path = os.path.abspath(local_path(output_or_staging, "output"))
-    own = parse_staging_path(path)
-    if own:
-        jobs = {own[0].job: own[0]}
-    else:
-        jobs = _staging_of(path, disk)
+    parsed = parse_staging_path(path)
+    if parsed is not None:
+        paths, _ = parsed
+        return [_recover_job(paths, disk, retry)]
+    jobs = _staging_of(path, disk)
     return [_recover_job(paths, disk, retry) for _, paths in sorted(jobs.items())]
 
 
@@ -230,7 +230,9 @@ def _finish_trash(paths: StagingPaths, disk: Disk) -> Recovered:
         return Recovered(paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"there is no {paths.staging}")
     published = retract(paths, disk)
     clean_up(paths, disk)
-    return Recovered(paths.job, paths.output, RecoveryOutcome.PUBLISHED if published else RecoveryOutcome.WITHDRAWN)
+    if published:
+        return Recovered(paths.job, paths.output, RecoveryOutcome.PUBLISHED)
+    return Recovered(paths.job, paths.output, RecoveryOutcome.WITHDRAWN)
 
 
 # --- object stores ----------------------------------------------------------------------------------------------------
@@ -248,11 +250,12 @@ class StoreOutput(msgspec.Struct, frozen=True):
         files = self.store.list_files(f"{self.path}/{ROOT}")
         uploads = self.store.uploads(self.path)
         counted = self._counted_files()
-        jobs = {job for file in files if (job := job_of_staging_path(file)) is not None and file not in counted}
+        files = [file for file in files if file not in counted]
+        jobs = set(filter(None, map(job_of_staging_path, files)))
         leftovers = []
         for job in sorted(jobs):
             paths = self._paths(job)
-            left = [file for file in files if file.startswith(f"{paths.staging}/") and file not in counted]
+            left = [file for file in files if file.startswith(f"{paths.staging}/")]
             # A lone COMMIT.json comes from a stale publisher that resumed after cleanup.
             is_decided = paths.record in left and (paths.marker in left or paths.replaced in left)
             leftovers.append(
@@ -305,7 +308,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
 
     def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> Recovered:
         job = leftover.job
-        paths = self._paths(leftover.job)
+        paths = self._paths(job)
         if not leftover.is_decided:
             detail = f"{shown_url(paths.staging)} has no COMMIT.json"
             return Recovered(job, self.url, RecoveryOutcome.UNDECIDED, detail)

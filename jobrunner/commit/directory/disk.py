@@ -233,7 +233,8 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
         path = os.path.dirname(path)
     below: list[str] = []
     while path != os.path.dirname(path) and _holds_only(list_some, path, below):
-        path, below = os.path.dirname(path), [os.path.basename(path)]
+        below = [os.path.basename(path)]
+        path = os.path.dirname(path)
         _sync_if_allowed(disk, path)
     for path in reversed(missing):
         mkdir_unless_there(disk, path)
@@ -269,6 +270,14 @@ def rename_unless_occupied(disk: Disk, source: str, target: str) -> bool:
     return True
 
 
+def _describe(error: OSError) -> str:
+    if error.strerror:
+        return error.strerror
+    if error.errno:
+        return os.strerror(error.errno)
+    return str(error)
+
+
 class RetryPolicy(msgspec.Struct, frozen=True):
     """The retry policy for transient errors, such as a full disk or a busy server."""
 
@@ -283,9 +292,9 @@ class RetryPolicy(msgspec.Struct, frozen=True):
                 return action()
             except OSError as error:
                 if error.errno in DEFINITE or tried == self.tries_max:
-                    text = error.strerror or (os.strerror(error.errno) if error.errno else str(error))
-                    often = f" (tried {tried} times)" if tried > 1 else ""
-                    message = f"cannot {what} {url}: {text}: {error.filename or url}{often}"
+                    message = f"cannot {what} {url}: {_describe(error)}: {error.filename or url}"
+                    if tried > 1:
+                        message += f" (tried {tried} times)"
                     raise CommitRefused(message, url=url) from error
             self.sleep(self.retry_ms / 1000)
         raise AssertionError("tries_max is at least 1")

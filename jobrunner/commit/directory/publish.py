@@ -326,4 +326,6 @@ def _retract_once(paths: StagingPaths, disk: Disk) -> bool | None:
         is_withdrawn = False
     if inspect_output(paths.output, disk).job == paths.job:
         return True
-    return False if is_withdrawn else None
+    if is_withdrawn:
+        return False
+    return None

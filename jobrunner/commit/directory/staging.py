@@ -61,10 +61,12 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     its first mkdir will have recreated the staging directory.
     """
     failpoint("commit.setup.before")
+    if tested is None:
+        tested = set()
     disk.make_parents(paths.parent)
     mkdir_unless_there(disk, paths.staging)
     try:
-        _fill(paths, disk, set() if tested is None else tested)
+        _fill(paths, disk, tested)
     except FileNotFoundError as error:  # Do not retry, since that would recreate the directory after cleanup.
         raise staging_gone(paths, disk) from error
     disk.sync_directory(paths.parent)
@@ -94,10 +96,10 @@ def find_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
         return None
     if len(names) > 1:  # Some stores move a second setup's directory into this one; its instance is a level deeper.
         names = [name for name in names if disk.stat(os.path.join(paths.commit, name, "old")) is not None]
-    path = ""
-    if len(names) == 1:
-        path = os.path.join(paths.commit, names[0])
-    if path and is_directory(disk.stat(path)):
+    if len(names) != 1:
+        return None
+    path = os.path.join(paths.commit, names[0])
+    if is_directory(disk.stat(path)):
         return Instance(path)
     return None
 
@@ -129,8 +131,10 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
     Raises FileNotFoundError if the trash is missing or changes concurrently. Otherwise the trash is safe to delete.
     """
     commit = paths.trashed(paths.commit)
+    if os.path.basename(commit) not in disk.list(paths.trash):
+        return False
     is_unpublished = False
-    for name in disk.list(commit) if os.path.basename(commit) in disk.list(paths.trash) else ():
+    for name in disk.list(commit):
         instance = Instance(os.path.join(commit, name))
         entries = disk.list(instance.path)
         if "final" not in entries or "old" not in entries:
@@ -138,7 +142,8 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
         is_unpublished = True
         if isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent):
             continue  # A publisher creates no links, and this one would make us move somebody else's directory.
-        if disk.list(os.path.dirname(instance.old)) and disk.list(instance.old) not in ([], [PLACEHOLDER]):
+        is_occupied = bool(disk.list(os.path.dirname(instance.old)))
+        if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
             if not rename_unless_occupied(disk, instance.old, paths.output):
                 disk.rename(instance.old, paths.set_aside)
             disk.sync_directory(paths.parent)
@@ -179,9 +184,11 @@ def _hide_files(directory: str, disk: Disk) -> None:
         return
     for name in disk.list(directory):
         path = os.path.join(directory, name)
-        if name in (SUCCESS, PLACEHOLDER) or (name.startswith("_") and name.endswith(HIDDEN_SUFFIX)):
+        is_hidden = name.startswith("_") and name.endswith(HIDDEN_SUFFIX)
+        if is_hidden or name in (SUCCESS, PLACEHOLDER):
             continue
-        if ("=" in name or not name.startswith("part-")) and is_directory(disk.stat(path)):
+        is_part = name.startswith("part-") and "=" not in name  # The name saves a request for each part.
+        if not is_part and is_directory(disk.stat(path)):
             _hide_files(path, disk)
         else:
             with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.

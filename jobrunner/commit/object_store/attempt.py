@@ -23,7 +23,9 @@ from jobrunner.protocol.worker import Winner
 from jobrunner.storage.object_store import ObjectStore, Sink, Staged
 from jobrunner.storage.urls import scheme_of, shown_url
 
-JOB, TOKEN = "jr-job", "jr-token"  # Object metadata keys for the job and attempt that wrote a file.
+# Object metadata keys for the job and attempt that wrote a file.
+JOB = "jr-job"
+TOKEN = "jr-token"
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
 _staged = msgspec.json.Decoder(Staged)

@@ -11,7 +11,6 @@ import posixpath
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import msgspec
 
@@ -91,7 +90,9 @@ def check_tree_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ())
         refuses = result is RenameResult.OCCUPIED
         _check_tree(tree, path, shown_url(output), if_exists, refuses=refuses)
         refuse_nested(output)
-    return OutputTarget(output, "rename", can_swap=refuses, not_promised=[] if refuses else [_NO_REPLACE])
+    if refuses:
+        return OutputTarget(output, "rename")
+    return OutputTarget(output, "rename", can_swap=False, not_promised=[_NO_REPLACE])
 
 
 @contextmanager
@@ -164,16 +165,21 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
         files = [path.removeprefix(f"{paths.output}/") for path in store.list_files(paths.output)]
         listed = listed_names(current.data)
         directories = listed_directories(listed)
-        present = {file if file.partition("/")[0] in directories else file.partition("/")[0] for file in files}
+        present = set()
+        for file in files:
+            top, _, _ = file.partition("/")
+            present.add(file if top in directories else top)  # A foreign directory counts as one entry.
         refuse_foreign_files(sorted(present - listed - {ROOT}), shown)
 
 
-def _check_inputs(output: str, inputs: Iterable[Any]) -> None:
+def _check_inputs(output: str, inputs: Iterable[str]) -> None:
     for url in inputs:
-        source = "" if is_local(url) else canonical_url(url)
+        if is_local(url):
+            continue
+        source = canonical_url(url)
         if source == output:
             raise SpecError(f"output: {shown_url(output)} is also an input")
-        if source and (output.startswith(f"{source}/") or _matches(output, source)):
+        if output.startswith(f"{source}/") or _matches(output, source):
             inside = f"{shown_url(output)} is inside the input {shown_url(url)}"
             raise SpecError(f"output: {inside}: the next run would read it")
         if source.startswith(f"{output}/"):

@@ -26,7 +26,7 @@ import contextlib
 import errno
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from jobrunner.commit.manifest import (
     CommitRecord,
@@ -72,6 +72,11 @@ from jobrunner.storage.urls import shown_url
 _ROUNDS_MAX = 20
 
 
+class _Lock(NamedTuple):
+    holder: JobId
+    version: str
+
+
 def lock_output(paths: StorePaths, store: ObjectStore) -> None:
     """Acquire the output lock for this job. Idempotent. Raises OSError (EBUSY) while another job holds it."""
     data = paths.job.encode()
@@ -90,10 +95,10 @@ def lock_output(paths: StorePaths, store: ObjectStore) -> None:
 def unlock_output(paths: StorePaths, store: ObjectStore) -> None:
     """Delete the lock if this job holds it. Idempotent. Call only when the job can no longer release files."""
     lock = _read_lock(paths, store)
-    if lock is None or lock[0] != paths.job:
+    if lock is None or lock.holder != paths.job:
         return
     try:
-        store.delete_version(paths.lock, lock[1])
+        store.delete_version(paths.lock, lock.version)
     except OSError as error:  # If the store lacks conditional deletes, the void lock remains.
         if error.errno not in UNKNOWN_REQUEST:
             raise
@@ -102,9 +107,9 @@ def unlock_output(paths: StorePaths, store: ObjectStore) -> None:
 def find_lock_holder(paths: StorePaths, store: ObjectStore) -> JobId | None:
     """Return the other job that holds a valid lock on the output, or None."""
     lock = _read_lock(paths, store)
-    if lock is None or lock[0] == paths.job or _is_void(paths.of(lock[0]), store):
+    if lock is None or lock.holder == paths.job or _is_void(paths.of(lock.holder), store):
         return None
-    return lock[0]
+    return lock.holder
 
 
 def describe_lock_holder(paths: StorePaths, holder: JobId) -> str:
@@ -112,13 +117,12 @@ def describe_lock_holder(paths: StorePaths, holder: JobId) -> str:
     return f"{holder} is publishing there; if its cluster is lost, `jobrunner recover {url}` finishes it"
 
 
-def _read_lock(paths: StorePaths, store: ObjectStore) -> tuple[JobId, str] | None:
-    """Return the lock's holder and version, or None if there is no lock."""
+def _read_lock(paths: StorePaths, store: ObjectStore) -> _Lock | None:
     try:
         data, version = store.read(paths.lock)
     except FileNotFoundError:
         return None
-    return _job_in(data), version
+    return _Lock(_job_in(data), version)
 
 
 def _job_in(data: bytes) -> JobId:
@@ -232,16 +236,21 @@ class StorePublisher:
         paths = self._paths
         store = self._store
         try:
-            self._record = record = with_all_files(self._record, lambda one: read_store_listing(paths, store, one))
+            record = with_all_files(self._record, lambda one: read_store_listing(paths, store, one))
         except FileNotFoundError as error:
             if read_reservation(paths, store) is None:
                 return False
             raise CorruptData(f"the file listing {error.filename} is lost", url=paths.url) from error
+        self._record = record
 
         def path_of(winner: Winner, file: OutputFile) -> str:
             return kept_path(record.job, winner, file.file)
 
-        self._manifest = encode_manifest(make_manifest(record, path_of if self._is_manifest else None))
+        if self._is_manifest:
+            manifest = make_manifest(record, path_of)
+        else:
+            manifest = make_manifest(record)
+        self._manifest = encode_manifest(manifest)
         return True
 
     def _refuse_unless_free(self, current: StoreOutputState) -> None:
@@ -480,7 +489,9 @@ def _read_replaced_manifest(paths: StorePaths, store: ObjectStore) -> bytes | No
         return None
     old = decode_manifest(data, where=paths.replaced)
     is_whole = all(_is_there(store.head(paths.part(part.path or part.name)), part, old.job) for part in old.files)
-    return data if is_whole else None
+    if not is_whole:
+        return None
+    return data
 
 
 def _is_there(head: Head | None, part: Part, job: JobId) -> bool:

@@ -49,8 +49,10 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
         if can_withdraw:
             reserved = store.reserve(paths.success, paths.staged_success, metadata)
         data = msgspec.json.encode(Marker(paths.job, paths.url, reserved))
-        if not store.create(paths.marker, data) and read_reservation(paths, store) != reserved and reserved:
-            store.withdraw(Staged(paths.success, reserved))  # A concurrent setup won the race.
+        # A repeated request fails its own condition, so only the content shows that a concurrent setup won the race.
+        has_lost = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
+        if has_lost and reserved:
+            store.withdraw(Staged(paths.success, reserved))
     if needs_create:
         probe = f"{paths.staging}/probe-{uuid.uuid4().hex}"
         store.create(probe, b"first")
@@ -111,12 +113,9 @@ def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
     withdraw_all(paths, store)
     failpoint("commit.cleanup.trash")
     current = inspect_store_output(paths, store)
-    is_committed = current.job == paths.job
-    if is_committed:
+    kept = set()
+    if current.job == paths.job:
         kept = {paths.part(part.path) for part in current.parts if part.path}
-    else:
-        kept = set()
-    if is_committed:
         _delete_replaced(paths, store)
     for _ in range(_ROUNDS_MAX):
         # Delete the marker first, so that no new attempt or publisher can start.

@@ -60,8 +60,11 @@ class TableCommitter(OutputCommitter):
                 location = snapshot.location
             else:
                 location = table.new_location()
-            _check_job_is_new(TableJob(open_directory(location), address, request.job, OutputSection()), snapshot)
-            mode = "error" if request.is_trial else format.mode  # Also if the table appears while the trial runs.
+            job = TableJob(open_directory(location), address, request.job, OutputSection())
+            _check_job_is_new(job, snapshot)
+            mode = format.mode
+            if request.is_trial:  # It must not change a table, even one that appears while it runs.
+                mode = "error"
             if snapshot and mode == "error" and not snapshot.is_placeholder():
                 if request.is_trial:
                     raise SpecError(f"limit: {address} exists, and a trial must not change it; choose another output")
@@ -151,7 +154,8 @@ class TableCommitter(OutputCommitter):
     def open_attempt(self, partition: int, attempt: int, token: int) -> "TableAttempt":
         job = self._job
         job.check_gate()
-        if not self._directory.claim(claim := f"{job.staging}/attempts/{token}"):
+        claim = f"{job.staging}/attempts/{token}"
+        if not self._directory.claim(claim):
             raise Refused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
         try:
             job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
@@ -208,7 +212,10 @@ class TableAttempt(AttemptWriters):
         assert not self._is_sealed and output == MAIN_OUTPUT, output
         path = self._job.data_path(file_name, self._token)
         sink = self._job.directory.open_new(path)
-        writer = OutputWriter(sink, file_name, (sink.path or "") if isinstance(sink, FileSink) else "")
+        local_path = ""
+        if isinstance(sink, FileSink) and sink.path:
+            local_path = sink.path
+        writer = OutputWriter(sink, file_name, local_path)
         self._writers[file_name] = (output, writer)
         self._paths.append(path)
         return writer
@@ -234,8 +241,10 @@ class TableAttempt(AttemptWriters):
 def _input_locations(request: OutputRequest) -> Iterator[str]:
     """Yield the directories of the tables that the job reads, which identify them however they were named."""
     for url, format in request.sources:
-        if isinstance(format, LakehouseFormat) and (snapshot := open_table(format.address(url)).load()):
-            yield snapshot.location
+        if isinstance(format, LakehouseFormat):
+            snapshot = open_table(format.address(url)).load()
+            if snapshot:
+                yield snapshot.location
 
 
 def _check_job_is_new(job: TableJob, snapshot: Snapshot | None) -> None:
@@ -250,6 +259,7 @@ def _check_job_is_new(job: TableJob, snapshot: Snapshot | None) -> None:
 
 def _check_location(address: Address, location: str, request: OutputRequest, *, is_new: bool) -> None:
     """Check that files can be written there, and that a new Delta table does not adopt a directory with other files."""
+    names = []  # Of the entries that a new table would adopt.
     if is_local(location):
         from jobrunner.commit.directory.checks import check_placement
 
@@ -259,8 +269,6 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
             raise SpecError(f"output: no permission to write in {location}")
         if is_new and os.path.lexists(location):
             names = sorted(os.listdir(location))
-        else:
-            names = []
     else:
         from jobrunner.commit.object_store.checks import probe_location
 
@@ -269,10 +277,7 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:
             refuse_nested(location)
-        if is_new:
             names = [path.partition("/")[0] for path in open_directory(location).files("")]
-        else:
-            names = []
     foreign = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
     if foreign and address.kind == "delta":  # A vacuum would delete them.
         raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign[0]})")

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
 
-from jobrunner.commit.manifest import Manifest
+from jobrunner.commit.manifest import Manifest, Part
 from jobrunner.commit.reader import Output, VerifyReport, part_problems
 from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
 from jobrunner.commit.table.directory import TableDirectory, open_directory
@@ -42,9 +42,12 @@ from jobrunner.storage.object_store import to_os_error
 from jobrunner.storage.urls import canonical_url, is_local, shown_url
 
 if TYPE_CHECKING:
+    import pyarrow.dataset as ds
+
     from jobrunner.formats.lakehouse.scan import Scan
 
 _JOB_ID = re.compile(JOB_ID_PATTERN)
+_LAST_JOB_DIRECTORY = re.compile(r"/(j-\w{26})/(?!.*/j-\w{26}/)")
 
 
 def find_table(url: str) -> Address | None:
@@ -64,7 +67,8 @@ def find_table(url: str) -> Address | None:
         return None
     directory = open_directory(url)
     sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
-    found = stored_address(url) or next(filter(None, (_submitted_address(directory, one) for one in sentinels)), None)
+    submitted = (_submitted_address(directory, sentinel) for sentinel in sentinels)
+    found = stored_address(url) or next(filter(None, submitted), None)
     if found is not None and found.kind == "iceberg":
         return found
     return Address("delta", url)
@@ -90,11 +94,15 @@ def _is_directory(url: str) -> bool:
 def location_of(url: str, format: object = None) -> str:
     """Return the directory of the table that the user calls `url`. With `format`, it need not exist yet."""
     table_format = _table_format(format)
-    if not is_identifier(url) or (table_format.kind == "delta" if table_format else os.path.lexists(url)):
+    if not is_identifier(url):
+        return canonical_url(url)
+    is_path = table_format.kind == "delta" if table_format else os.path.lexists(url)
+    if is_path:
         return canonical_url(url)
     address = (table_format or Iceberg()).address(url)
     with table_errors("read", address):
-        snapshot = (table := open_table(address)).load()
+        table = open_table(address)
+        snapshot = table.load()
         if snapshot:
             return snapshot.location
         return table.new_location()
@@ -167,8 +175,9 @@ class TableLocation:
                 except CommitRefused as error:
                     return Recovered(job.job, url, RecoveryOutcome.REFUSED, error.message)
         job.clean_up()
-        is_published = self._directory.exists(job.manifest_path)
-        return Recovered(job.job, url, RecoveryOutcome.PUBLISHED if is_published else RecoveryOutcome.WITHDRAWN)
+        if self._directory.exists(job.manifest_path):
+            return Recovered(job.job, url, RecoveryOutcome.PUBLISHED)
+        return Recovered(job.job, url, RecoveryOutcome.WITHDRAWN)
 
     def _job(self, job: JobId) -> TableJob:
         url = self._directory.url
@@ -212,7 +221,7 @@ class TableOutput(Output, frozen=True, kw_only=True):
     def lines(self) -> Iterator[str]:
         raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
 
-    def arrow(self, **options: Any) -> Any:
+    def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset that holds all rows in memory."""
         import pyarrow.dataset
 
@@ -224,25 +233,38 @@ class TableOutput(Output, frozen=True, kw_only=True):
 def open_table_output(url: str, given: object = None) -> TableOutput | None:
     """Open the table that a format or else `find_table` finds, or return None. Raises SpecError, OSError."""
     format = _table_format(given)
-    address = format.address(url) if format else find_table(url)
+    address: Address | None
+    if format:
+        address = format.address(url)
+    else:
+        address = find_table(url)
     if address is None:
         return None
     with table_errors("read", address):
         snapshot = load_snapshot(address, format.pinned if format else None)
         scan = snapshot.scan().select(format.columns if format else ())
         manifests = _manifests(open_directory(snapshot.location), scan)
-    return TableOutput(
-        snapshot.location,
-        manifests[-1] if manifests else Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table"),
-        scan=scan,
-    )
+    if not manifests:  # Other programs wrote all the files.
+        manifests = [Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")]
+    return TableOutput(snapshot.location, manifests[-1], scan=scan)
 
 
 def _manifests(directory: TableDirectory, scan: "Scan") -> list[Manifest]:
     """Return the manifests of the jobs that have files in a snapshot, in the order of their commits."""
-    jobs = {match[1] for file in scan.files if (match := re.search(r"/(j-\w{26})/(?!.*/j-\w{26}/)", file.url))}
-    found = filter(None, (read_json(directory, f"{COMMITS}/{job}.json", TableManifest) for job in sorted(jobs)))
-    return [one.manifest for one in sorted(found, key=lambda one: one.committed_ms)]
+    matches = (_LAST_JOB_DIRECTORY.search(file.url) for file in scan.files)
+    jobs = {match[1] for match in matches if match}
+    stored = (read_json(directory, f"{COMMITS}/{job}.json", TableManifest) for job in sorted(jobs))
+    in_order = sorted(filter(None, stored), key=lambda one: one.committed_ms)
+    return [one.manifest for one in in_order]
+
+
+def _find_part(url: str, parts: dict[str, Part]) -> Part | None:
+    """Return the part that a job wrote at this URL: below JOB/ in a Delta table, or data/JOB/ in an Iceberg table."""
+    start = url.rfind("/j-")
+    if start < 0:
+        return None
+    path = url[start + 1 :]
+    return parts.get(path) or parts.get(f"data/{path}")
 
 
 def verify_table(url: str) -> VerifyReport:
@@ -257,13 +279,13 @@ def verify_table(url: str) -> VerifyReport:
     manifests = _manifests(open_directory(output.url), scan)
     parts = {part.path: part for manifest in manifests for part in manifest.parts}
     for file in scan.files:
-        if (start := file.url.rfind("/j-")) >= 0 and (
-            part := parts.get(file.url[start + 1 :]) or parts.get(f"data{file.url[start:]}")
-        ):
+        part = _find_part(file.url, parts)
+        if part is not None:
             problems += part_problems(output.url, part, counts_lines=False)
             continue
         try:
-            if (size := stat_input(file.url).bytes) != file.bytes:
+            size = stat_input(file.url).bytes
+            if size != file.bytes:
                 problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
         except FileNotFoundError:
             problems.append(f"{shown_url(file.url)} is missing")

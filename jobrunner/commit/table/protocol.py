@@ -181,7 +181,9 @@ class TableJob:
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
         manifest = self._manifest(record)
         inspect = cache(lambda: self._inspect(target, record, manifest))
-        run = f"{self._runs}/{min((winner.token for winner in record.winners), default=0)}"  # Tokens are claimed.
+        # Attempts claim their tokens, so two runs of a job id cannot share one.
+        first_token = min((winner.token for winner in record.winners), default=0)
+        run = f"{self._runs}/{first_token}"
 
         def commit(snapshot: Snapshot | None, mark: Mark) -> None:
             failpoint("table.publish.loaded")
@@ -190,8 +192,8 @@ class TableJob:
             check_table(target, layout, snapshot, self.directory.url)
             self._refuse_other_runs(run)
             if not self.directory.exists(self.record_path):
-                version = snapshot.version if snapshot else None
-                self.directory.put(self.record_path, msgspec.json.encode(TableRecord(target, record, layout, version)))
+                table_record = TableRecord(target, record, layout, _version_of(snapshot))
+                self.directory.put(self.record_path, msgspec.json.encode(table_record))
             failpoint("table.publish.recorded")
             with self._open_transaction(mark.transaction):
                 self._refuse_if_aborted()
@@ -205,7 +207,9 @@ class TableJob:
         if self._transact(commit, "committed") == "aborted":
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
         stored = self.record()  # Another run with this job id may have made the commit.
-        self._write_manifest(self._manifest(stored.record) if stored else manifest)
+        if stored:
+            manifest = self._manifest(stored.record)
+        self._write_manifest(manifest)
 
     @contextlib.contextmanager
     def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
@@ -273,7 +277,7 @@ class TableJob:
                 self.directory.url, part.path, target.address.kind, layout, size=part.bytes, records=part.records
             )
 
-        with ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX) as pool:
+        with self._thread_pool() as pool:
             return layout, list(pool.map(inspect, manifest.parts))
 
     def _transact(self, commit: Callable[[Snapshot | None, Mark], None], outcome: Outcome) -> Outcome:
@@ -290,12 +294,12 @@ class TableJob:
                         snapshot.delete_unapplied(self.job, transactions)
                         self._delete_staging()
                     return found
-                version = snapshot.version if snapshot else None
+                version = _version_of(snapshot)
                 if isinstance(error, JobrunnerError):  # A refusal stands unless another process has decided the job.
                     break
                 if error is not None and version != tried and conflicts < _CONFLICTS_MAX:
-                    failures = failures - 1
-                    conflicts = conflicts + 1
+                    failures -= 1  # Another writer has committed, so the error was a lost race.
+                    conflicts += 1
                 tried = version
                 transactions.append(uuid.uuid4())
                 commit(snapshot, Mark(self.job, outcome, transactions[-1]))
@@ -304,12 +308,11 @@ class TableJob:
                 raise
             except Exception as raised:  # A lost race raises many kinds of errors, even ValueError.
                 error = raised
-                failures = failures + 1
+                failures += 1
             if failures > self._settings.publish_attempts_max:
                 break
             if not isinstance(error, JobrunnerError):
-                backoff_s = random.SystemRandom().uniform(0, min(_BACKOFF_MAX_S, _BACKOFF_S * 2 ** min(conflicts, 8)))
-                time.sleep(self._settings.retry_ms / 1000 if failures > 1 else backoff_s)
+                time.sleep(self._pause_s(failures=failures, conflicts=conflicts))
         if isinstance(error, CommitRefused | CorruptData):
             raise error
         if isinstance(error, SpecError):
@@ -317,6 +320,13 @@ class TableJob:
         else:
             reason = f"{self.address}: {describe_error(error)}"
         raise CommitRefused(f"cannot commit: {reason}", url=self.directory.url) from error
+
+    def _pause_s(self, *, failures: int, conflicts: int) -> float:
+        """Return the pause before the next try. A first failure may be a lost race, after which writers spread out."""
+        if failures > 1:
+            return self._settings.retry_ms / 1000
+        backoff_s = min(_BACKOFF_MAX_S, _BACKOFF_S * 2 ** min(conflicts, 8))
+        return random.SystemRandom().uniform(0, backoff_s)
 
     # --- aborting and cleaning up ---
 
@@ -379,7 +389,8 @@ class TableJob:
         outcome = self.settle()
         failpoint("table.cleanup.settled")
         self._delete_unapplied()
-        if (unlisted := self.unlisted_files()) and not self._has_lost_manifest():
+        unlisted = self.unlisted_files()
+        if unlisted and not self._has_lost_manifest():
             self._delete(unlisted)
         self.directory.prune(self.data)
         failpoint("table.cleanup.deleted")
@@ -435,8 +446,18 @@ class TableJob:
             return snapshot.outcome(self.job)
 
     def _delete(self, paths: list[str]) -> None:
-        with ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX) as pool:
+        with self._thread_pool() as pool:
             list(pool.map(self.directory.delete, paths))
+
+    def _thread_pool(self) -> ThreadPoolExecutor:
+        """Return threads for many small requests. Only a remote store gains from more than one."""
+        return ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX)
+
+
+def _version_of(snapshot: Snapshot | None) -> int | None:
+    if snapshot is None:
+        return None
+    return snapshot.version
 
 
 def check_creatable(address: Address, layout: Layout | None) -> None:
