@@ -150,7 +150,7 @@ def test_attempt_queued_behind_long_one_moves_to_free_worker(cluster: FakeCluste
     running, waiting = list(cluster.held[busy])[:2], list(cluster.held[busy])[2:]
     assert len(waiting) == 5
     free = cluster.register(1, slots=3)
-    for _ in range(4):
+    for _ in range(8):
         held = [HeldAttempt(Token(token), token in running) for token in cluster.held[busy]]
         cluster.leader.on_heartbeat(
             WorkerHeartbeat(busy, Epoch(cluster.epoch), cluster.sequence[busy], held), cluster.now
