@@ -151,10 +151,7 @@ def _functions(job: JobGraph) -> Iterator[tuple[str, Any]]:
 
 def _sys_path(job: JobGraph) -> list[str]:
     """Return the directories that workers prepend to sys.path: the script's and the functions' import roots."""
-    if sys.path:
-        paths = [os.path.abspath(sys.path[0] or ".")]
-    else:
-        paths = []
+    paths = [os.path.abspath(path) for path in sys.path[:1]]
     for _, function in _functions(job):
         module = sys.modules.get(getattr(function, "__module__", None) or "")
         file = getattr(module, "__file__", None)
@@ -186,7 +183,7 @@ def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
     return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")
 
 
-def _pickling_error(value: Any) -> str | None:
+def _pickling_error(value: object) -> str | None:
     """Return why `value` cannot be pickled, or None if it can."""
     try:
         pickle_code(value)
@@ -195,7 +192,7 @@ def _pickling_error(value: Any) -> str | None:
     return None
 
 
-def _variables(function: Any) -> Iterator[tuple[str, Any]]:
+def _variables(function: Any) -> Iterator[tuple[str, object]]:
     """Yield (name, value) for a function's globals and closure variables, or for an object's attributes."""
     with contextlib.suppress(TypeError, ValueError):
         variables = inspect.getclosurevars(function)

@@ -121,10 +121,10 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
 def directory_of(job: JobGraph) -> str | None:
     """Return the directory of the file that defines the job's map function, or None."""
     function = inspect.unwrap(job.first_map)
+    if not (inspect.isroutine(function) or isinstance(function, type)):
+        function = type(function)
     try:
-        file = inspect.getfile(
-            function if inspect.isroutine(function) or isinstance(function, type) else type(function)
-        )
+        file = inspect.getfile(function)
     except (TypeError, OSError):  # The function is a built-in or was defined interactively.
         return None
     if not os.path.isfile(file):
