@@ -113,7 +113,7 @@ class Input:
     map: Callable[..., Any] | None = None
 
     @classmethod
-    def from_items(cls, items: Iterable[Any], map: Callable[..., Any] | None = None) -> "Input":
+    def from_items(cls, items: Iterable[object], map: Callable[..., Any] | None = None) -> "Input":
         """Return an input whose records are picklable values, as for the `items` of `Job.run`. Raises SpecError."""
         from jobrunner.formats.values.items import ITEMS_URL, Items
 
@@ -210,14 +210,15 @@ class Job(FrontEnd):
         main_format = output_format(self.output_format)
         self._check_arguments()
         if isinstance(self.steps, JobGraph):
-            stages = self.steps
-            self._check_graph(stages)
+            built = self.steps
+            self._check_graph(built)
         else:
-            stages = self._chain(self.steps or [self._only_step()], main_format)
+            built = self._chain(self.steps or [self._only_step()], main_format)
+        # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
-            stages,
-            outputs={**stages.outputs, MAIN_OUTPUT: main_format},
-            named_outputs=self._named_outputs(taken=stages.outputs),
+            built,
+            outputs={**built.outputs, MAIN_OUTPUT: main_format},
+            named_outputs=self._named_outputs(taken=built.outputs),
             name=self.name,
             on_error=self.on_error,
             resources=resources,

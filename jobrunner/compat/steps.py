@@ -40,7 +40,9 @@ PARTITIONERS = ("HashPartitioner", "KeyFieldBasedPartitioner")
 def class_name(name: str) -> str:
     """Return the name of one of Hadoop's own classes without its package, or "" for any other text."""
     match = _HADOOP_CLASS.fullmatch(name.strip())
-    return match[1] if match else ""
+    if match is None:
+        return ""
+    return match[1]
 
 
 def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:

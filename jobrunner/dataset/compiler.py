@@ -257,7 +257,7 @@ class _Compiler:
             return self._broadcast_join(node, spec, left, right, *summary)
         return [self._shuffle_join(node, spec, left, right)]
 
-    def _side(self, branches: list[_Branch], fields: tuple[Any, ...] | None) -> list[_Branch]:
+    def _side(self, branches: list[_Branch], fields: tuple[object, ...] | None) -> list[_Branch]:
         """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""
         if fields:
             return branches

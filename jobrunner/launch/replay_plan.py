@@ -69,8 +69,8 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
     bundle = open_code(pack_job(job, snapshot=snapshot))
     code = pack_code(replace(bundle, files=before.files, requirements=before.requirements))
     if plan.resume is not None:
-        plan = replace(plan, resume=replace(plan.resume, run=new_id()))
-        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, history)
+        resume = replace(plan.resume, run=new_id())
+        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)
     return plan, code
 
 

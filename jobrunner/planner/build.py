@@ -446,6 +446,9 @@ def build_job(
     not_promised = tuple(plan.output.not_promised)
     if request.limit:
         not_promised += (limit_note(request.limit),)
+    bad_records_max = 0
+    if plan.input.skips_bad_records:
+        bad_records_max = plan.input.bad_records_max
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
@@ -458,7 +461,7 @@ def build_job(
         user=request.user,
         not_promised=not_promised,
         split=_split_rule(settings, plan, slots),
-        bad_records_max=plan.input.bad_records_max if plan.input.skips_bad_records else 0,
+        bad_records_max=bad_records_max,
         params=mask_params({name: str(value) for name, value in request.params.items()}),
         command=request.command,
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),

@@ -5,13 +5,14 @@ they need.
 """
 
 import hashlib
+import math
 import sys
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import accumulate, chain, groupby, takewhile
+from itertools import accumulate, chain, groupby, pairwise
 from operator import sub
 
 import msgspec
@@ -79,7 +80,9 @@ class Splits(PlanValue, array_like=True, frozen=True):
     def reading(self, first: int, end: int) -> range:
         """Return the partitions that read files `first` to `end - 1`, some of which must be in a split."""
         ends, file, _, _ = _columns(self)
-        return range(bisect_right(ends, bisect_left(file, first)), bisect_left(ends, bisect_left(file, end)) + 1)
+        first_row = bisect_left(file, first)
+        end_row = bisect_left(file, end)
+        return range(bisect_right(ends, first_row), bisect_left(ends, end_row) + 1)
 
     def __iter__(self) -> Iterator[list[FileRange]]:
         return (self[partition] for partition in range(len(self)))
@@ -323,18 +326,29 @@ def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath,
         if len(merged) == 1:  # Many sibling directories, some of which may be mount points.
             break
         runs = merged
-    firsts = [first for _, first in runs[:: -(-len(runs) // INPUT_PATHS_MAX) or 1]]
+    stride = max(1, math.ceil(len(runs) / INPUT_PATHS_MAX))
+    firsts = [first for _, first in runs[::stride]]
     paths = []
-    for first, end in zip(firsts, [*firsts[1:], len(files)], strict=False):
-        urls = [files[number].url for number in numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]]
-        pairs = zip(min(urls).split("/"), max(urls).split("/"), strict=False)
-        url = "/".join(part for part, _ in takewhile(lambda pair: pair[0] == pair[1], pairs)) or urls[0]
+    for first, end in pairwise([*firsts, len(files)]):
+        own = numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]
+        url = _common_path([files[number].url for number in own])
         if len(firsts) > 1:
             partitions = splits.reading(first, end)
         else:
             partitions = range(len(splits))
         paths.append(InputPath(shown_url(url), first, partitions.start, partitions.stop))
     return tuple(paths)
+
+
+def _common_path(urls: Sequence[str]) -> str:
+    """Return the leading components that all URLs share, or the first URL if they share none."""
+    shared = []
+    # Whatever the least and the greatest URL share, those between them share too.
+    for least, greatest in zip(min(urls).split("/"), max(urls).split("/"), strict=False):
+        if least != greatest:
+            break
+        shared.append(least)
+    return "/".join(shared) or urls[0]
 
 
 def path_of_file(paths: Sequence[InputPath], file: int) -> int:

@@ -90,7 +90,9 @@ def list_splits(
             if bytes_max < 0:
                 spool = spool or spools.create(f"<input {source + 1}>")
                 offsets[len(files)] = spool.append([split.data])
-            data = b"" if spool else split.data
+                data = b""  # Replaced by a reference below.
+            else:
+                data = split.data
             files.append(InputFile(shown_url(split.name), UNSIZED, -1, source=source, split=data))
     if spool is not None:
         spool.finish()
@@ -108,8 +110,10 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
         if isinstance(error, JobrunnerError) or is_built_in(format):
             raise
         frames = traceback.extract_tb(error.__traceback__)
-        own = (frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__)))
-        where = next((f" ({frame.filename}, line {frame.lineno})" for frame in own), "")
+        own = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
+        where = ""
+        if own:
+            where = f" ({own[0].filename}, line {own[0].lineno})"
         text = shown_url(f"{type(error).__name__}: {error}")
         raise SpecError(f"input_format: {type(format).__name__} failed{where}: {text}") from error
 
@@ -184,7 +188,8 @@ def check_directories(listing: Listing, *, refuses: bool) -> Listing:
         with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             results = list(pool.map(checker.check, directories))
     findings = [finding for some, _ in results for finding in some]
-    if refuses and (problems := list(dict.fromkeys(one.text for one in findings if one.is_certain))):
+    problems = list(dict.fromkeys(one.text for one in findings if one.is_certain))
+    if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
     warnings = list(dict.fromkeys(finding.text for finding in findings))
     for text in warnings[:_WARNINGS_MAX]:
@@ -195,11 +200,14 @@ def check_directories(listing: Listing, *, refuses: bool) -> Listing:
     if not (kept or checker.skipped or checker.partition_types):
         return listing
     files = {(file.source, file.url, file.link): file for file in (*listing.files, *kept)}
-    read = (
-        replace(file, partition_types=types) if (types := checker.partition_types.get(file.url)) else file
-        for file in files.values()
-        if not file.url.startswith(tuple(checker.skipped.get(file.source, ())))
-    )
+    read = []
+    for file in files.values():
+        skipped = tuple(checker.skipped.get(file.source, ()))
+        if file.url.startswith(skipped):
+            continue
+        if file.url in checker.partition_types:
+            file = replace(file, partition_types=checker.partition_types[file.url])
+        read.append(file)
     return Listing(tuple(sorted(read, key=lambda file: file.source)))
 
 
@@ -221,7 +229,13 @@ class _Checker:
 
     def __init__(self, listing: Listing) -> None:
         known = {one.url: one.names for one in listing.directories if one.names is not None}
-        self._names = cache(lambda url: known[url] if url in known else list_names(url))
+
+        def names_in(url: str) -> Sequence[str]:
+            if url in known:
+                return known[url]
+            return list_names(url)
+
+        self._names = cache(names_in)
         self._files = cache(lambda: {file.url: file for file in listing.files})
         self._visits = cache(lambda: Counter((one.source, one.url) for one in listing.directories))
         self.skipped: dict[int, list[str]] = {}  # By source, the directories of named outputs, with a trailing slash.
@@ -232,7 +246,12 @@ class _Checker:
         named = [one for one in directories if one.named]
         if sum(len(one.named) for one in named) < 2 or any(map(self._omits_files, named)):
             return list(directories)
-        return [replace(one, named=frozenset(), pattern="*") if one.named else one for one in directories]
+        expanded = []
+        for directory in directories:
+            if directory.named:
+                directory = replace(directory, named=frozenset(), pattern="*")
+            expanded.append(directory)
+        return expanded
 
     def _omits_files(self, directory: InputDirectory) -> bool:
         suffixes = {os.path.splitext(name)[1] for name in directory.named}
@@ -245,10 +264,9 @@ class _Checker:
         try:
             names = self._names(directory.url)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
+            findings = list[_Finding]()
             if directory.has_input:
-                findings = list(self._tables(directory, markers))
-            else:
-                findings = []
+                findings += self._tables(directory, markers)
             if markers.keys() & {"delta", "iceberg"} and findings:
                 markers.pop("ours", None)  # Our directory in a table does not indicate an unfinished output.
             findings += _unfinished(directory, names, markers)
@@ -258,7 +276,9 @@ class _Checker:
                 self._find_partition_types(directory.url, is_root="success" in markers)
         except OSError as error:
             findings = [_Finding(shown_url(f"{directory.url} could not be checked: {error}"), is_certain=False)]
-        return [replace(one, is_certain=False) for one in findings] if directory.named else findings, kept
+        if directory.named:  # The user has chosen these files one by one.
+            findings = [replace(finding, is_certain=False) for finding in findings]
+        return findings, kept
 
     def _tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
         logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLES]
@@ -287,14 +307,19 @@ class _Checker:
         self._note_partition_types(url, manifest)
         visible = {name for name in names if not is_hidden(name)}
         listed = {part.name.partition("/")[0] for part in manifest.all_parts}
-        listed |= set(manifest.outputs) if len(manifest.outputs) > 1 else set()
+        if len(manifest.outputs) > 1:  # Each output is then a subdirectory.
+            listed.update(manifest.outputs)
         wanted = set(directory.named or fnmatch.filter(visible | listed, directory.pattern))
         if directory.pattern == "*":
             wanted -= self._skip_named_outputs(directory, manifest)
         parts = [part for part in manifest.all_parts if part.name.partition("/")[0] in wanted]
         files = self._part_files(url, parts)
-        for part in (part for part in parts if part.path and part.name in files):
-            link = f"{url}/{part.name}" if "=" in part.name else ""
+        for part in parts:
+            if not part.path or part.name not in files:
+                continue
+            link = ""
+            if "=" in part.name:  # Partition columns are read from the visible name.
+                link = f"{url}/{part.name}"
             kept.append(replace(files[part.name], source=directory.source, link=link))
         wrong = [*_compare_parts(url, parts, files)]
         wrong += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
@@ -326,10 +351,14 @@ class _Checker:
     def _find_partition_types(self, url: str, *, is_root: bool) -> None:
         """Look for the manifest of a directory of partitions: its own, or its parent's if it is a named output."""
         parent, _, name = url.rpartition("/")
-        if is_root or (OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url)):
-            root = url if is_root else parent
-            with contextlib.suppress(OSError, CorruptData), open_input(f"{root}/{SUCCESS}") as file:
-                self._note_partition_types(root, decode_manifest(file.read(), where=root))
+        if is_root:
+            root = url
+        elif OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url):
+            root = parent
+        else:
+            return
+        with contextlib.suppress(OSError, CorruptData), open_input(f"{root}/{SUCCESS}") as file:
+            self._note_partition_types(root, decode_manifest(file.read(), where=root))
 
     def _note_partition_types(self, url: str, manifest: Manifest) -> None:
         columns = {schema.output: manifest.columns_of(schema.output) or {} for schema in manifest.row_schemas}
@@ -339,14 +368,16 @@ class _Checker:
 
     def _is_read(self, url: str) -> bool:
         """Return True if the input includes this file, or any file under this directory."""
-        url = os.path.realpath(url) if is_local(url) else url
+        if is_local(url):
+            url = os.path.realpath(url)
         return url in self._files() or any(other.startswith(f"{url}/") for other in self._files())
 
     def _part_files(self, url: str, parts: Sequence[Part]) -> dict[str, InputFile]:
         """Return the existing part files, keyed by part name."""
         urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
         files = {name: self._files().get(path) for name, path in urls.items()}
-        if unlisted := [name for name, file in files.items() if file is None]:  # Hidden, missing, or links.
+        unlisted = [name for name, file in files.items() if file is None]  # Hidden, missing, or links.
+        if unlisted:
             with ThreadPoolExecutor(1 if is_file_server(url) else _REQUESTS_MAX) as pool:
                 found = pool.map(_stat_if_present, [urls[name] for name in unlisted])
                 files.update(zip(unlisted, found, strict=True))
@@ -371,19 +402,24 @@ def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[s
         text = f"{shown_url(directory.url)} {state} (it has {sign}): wait for the job that writes it, or {fix}"
         return _Finding(text, is_certain)
 
-    if name := markers.get("temporary"):  # Next to _SUCCESS, this indicates an append or a straggler's leftovers.
-        is_done = "success" in markers
-        yield finding(name if is_done else f"{name} and no {SUCCESS}", is_certain=not is_done)
+    if name := markers.get("temporary"):
+        if "success" in markers:  # An append, or a straggler's leftovers.
+            yield finding(name, is_certain=False)
+        else:
+            yield finding(f"{name} and no {SUCCESS}", is_certain=True)
     if name := markers.get("staging"):  # Often left behind next to complete files.
         yield finding(name, is_certain=False)
     if "started" in markers:  # The Databricks commit protocol.
         ended = {name.replace("_committed_", "_started_") for name in names if name.startswith("_committed_")}
-        if started := [name for name in names if name.startswith("_started_") and name not in ended]:
+        started = [name for name in names if name.startswith("_started_") and name not in ended]
+        if started:
             yield finding(f"{min(started)} and no _committed file for it", is_certain=True)
     if "ours" in markers and "success" not in markers and not all(map(is_hidden, names)):
         yield finding(f"{ROOT} and no {SUCCESS}", is_certain=True, fix="finish it with `jobrunner recover`")
-    if directory.pattern and (copies := [name for name in names if name.endswith("._COPYING_")]):
-        yield finding(min(copies), is_certain=bool(fnmatch.filter(copies, directory.pattern)))
+    if directory.pattern:
+        copies = [name for name in names if name.endswith("._COPYING_")]
+        if copies:
+            yield finding(min(copies), is_certain=bool(fnmatch.filter(copies, directory.pattern)))
 
 
 def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile]) -> Iterator[str]:

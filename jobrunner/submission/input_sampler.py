@@ -4,11 +4,12 @@ Before the job runs, its map function is applied to records from evenly spaced i
 deterministic, so resubmitting a job yields the same cut points. They are stored in the plan.
 """
 
+import math
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.bad_records import BadRecords
@@ -19,7 +20,7 @@ from jobrunner.functions.slot_state import new_slot
 from jobrunner.functions.total_order import cut_points
 from jobrunner.functions.user_function import function_name, prepare_map
 from jobrunner.graph.stages import StageFunctions
-from jobrunner.ids import AttemptId, JobId, StageName
+from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.runtime.inputs import MapInput, split_info
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.runtime.user_code import original_error, summary
@@ -27,6 +28,9 @@ from jobrunner.shuffle.map_side.batch_rows import column_keys, table_chunks
 from jobrunner.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.spec.params import Params
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
+
+if TYPE_CHECKING:
+    from jobrunner.formats.textual.lines import BatchReader
 
 SAMPLES = 128
 SAMPLE_BYTES = 16_384
@@ -87,7 +91,8 @@ def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[FileRange]:
     total = sum(sizes)
     if whole_files or total <= SAMPLES * SAMPLE_BYTES:
         files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
-        return files[:: -(-len(files) // SAMPLES) or 1]
+        stride = max(1, math.ceil(len(files) / SAMPLES))
+        return files[::stride]
     ranges = []
     file = 0
     before = 0
@@ -140,13 +145,13 @@ class _SampledInput:
 class _FirstRecords(RecordReader):
     """The first records of a source."""
 
-    def __init__(self, source: Any) -> None:
+    def __init__(self, source: RecordReader) -> None:
         self._source = source
 
-    def position(self, record: int) -> Any:
+    def position(self, record: int) -> RecordPosition | None:
         return self._source.position(record)
 
-    def positions(self, count: int) -> Any:
+    def positions(self, count: int) -> RecordReader:
         return self._source.positions(count)
 
     def __iter__(self) -> Iterator[Any]:
@@ -156,7 +161,7 @@ class _FirstRecords(RecordReader):
         return _first(self._source.batches())
 
     def blocks(self) -> Iterator[bytes]:
-        yield from self._source.blocks()
+        yield from cast("BatchReader", self._source).blocks()
 
 
 def _first(parts: Iterable[Any]) -> Iterator[Any]:
@@ -176,8 +181,13 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
     with source.locate_errors():
         if source.function.batch:
             for table in source.tables():
-                for keys, _ in table_chunks(table, bytes_max=1 << 24, keys_only="value" not in table.schema.names):
-                    yield from column_keys(keys).encoded.to_pylist()
+                keys_only = "value" not in table.schema.names
+                for column, _ in table_chunks(table, bytes_max=1 << 24, keys_only=keys_only):
+                    yield from column_keys(column).encoded.to_pylist()
             return
         for pairs in chunks(source.results()):
-            yield from map(encode_key, counted_keys(pairs) if source.function.counted else unzip(pairs)[0])
+            if source.function.counted:
+                keys = counted_keys(pairs)
+            else:
+                keys, _ = unzip(pairs)
+            yield from map(encode_key, keys)

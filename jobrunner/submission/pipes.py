@@ -8,7 +8,8 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
+from typing import BinaryIO
 
 from jobrunner.errors import SpecError
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
@@ -23,10 +24,10 @@ def pipe_name(url: str) -> str:
     """Return the name under which a pipe is stored, or "" for any other input."""
     if url in ("-", "/dev/stdin", "/dev/fd/0"):
         return _STDIN
+    if not is_local(url):
+        return ""
     try:
-        mode = 0
-        if is_local(url):
-            mode = os.stat(local_path(url)).st_mode
+        mode = os.stat(local_path(url)).st_mode
     except OSError:
         return ""
     # A descriptor may refer to a deleted file, such as a here-document.
@@ -48,10 +49,16 @@ def store_pipe(url: str, spools: Spools) -> str:
     return name
 
 
-def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:
-    if is_stdin and not hasattr(sys.stdin, "buffer"):
+def _open_pipe(url: str, *, is_stdin: bool) -> AbstractContextManager[BinaryIO]:
+    if not is_stdin:
+        return open(local_path(url), "rb")
+    if not hasattr(sys.stdin, "buffer"):
         raise SpecError(f"input: found {url}, but this program has no standard input; pass a list as items=")
-    with nullcontext(sys.stdin.buffer) if is_stdin else open(local_path(url), "rb") as stream:
+    return nullcontext(sys.stdin.buffer)  # It stays open.
+
+
+def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:
+    with _open_pipe(url, is_stdin=is_stdin) as stream:
         if stream.isatty():
             logger.warning("reading the input from the terminal; end it with Ctrl-D")
         while True:

@@ -135,7 +135,9 @@ def prepare(
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffling = Shuffling(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
     # The plan records whether the slot count was needed, so ask for it first.
-    skew_slots = planned_slots() if may_split_partitions(graph, division) else 0
+    skew_slots = 0
+    if may_split_partitions(graph, division):
+        skew_slots = planned_slots()
 
     code = Code(bundle=bundle, spools=spools, seeds=draw_seeds())
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
@@ -239,7 +241,13 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
             others += [(url, format) for url in urls]
     if_exists = request.options["if_exists"]
     wanted = OutputRequest(
-        request.output, if_exists, files, request.job_id, graph.output_format, tuple(others), bool(request.limit)
+        url=request.output,
+        if_exists=if_exists,
+        inputs=files,
+        job=request.job_id,
+        format=graph.output_format,
+        sources=tuple(others),
+        is_trial=bool(request.limit),
     )
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)

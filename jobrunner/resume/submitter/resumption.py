@@ -120,9 +120,12 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
         for lineage in store.lineages(scope):
             holders.setdefault(lineage, []).append(store)
 
-    for store in [*kept.stores, *filter(None, [shared])]:  # The checkpoint is preferred, because it outlives workers.
+    for store in kept.stores:
         read(store, list_lineages)
-    for lineage in sorted((name for name in holders if started_ms(name) > kept.committed_ms), reverse=True):
+    if shared is not None:  # Last, so that its copy of a task is preferred: it outlives workers.
+        read(shared, list_lineages)
+    uncommitted = [lineage for lineage in holders if started_ms(lineage) > kept.committed_ms]
+    for lineage in sorted(uncommitted, reverse=True):
         history = History(lineage)
         for store in holders[lineage]:
             read(store, history.add)
@@ -150,18 +153,28 @@ def _untouched(run: Run) -> list[InputFile]:
 
     @cache
     def is_output(directory: str) -> bool:
+        if os.path.exists(os.path.join(directory, SUCCESS)):
+            return True
         parent = os.path.dirname(directory)
-        return os.path.exists(os.path.join(directory, SUCCESS)) or (parent != directory and is_output(parent))
+        return parent != directory and is_output(parent)
 
     def is_touched(file: InputFile) -> bool:
-        if file.is_external and file.mtime_ns > 0 and is_local(file.url):
-            with contextlib.suppress(OSError):
-                changed_ns = os.stat(path := local_path(file.url)).st_ctime_ns
-                is_later = changed_ns > max(file.mtime_ns, (time_of(run.run) + 1) * 1_000_000)
-                return is_later and not is_output(os.path.dirname(path))
-        return False
+        if not (file.is_external and file.mtime_ns > 0 and is_local(file.url)):
+            return False
+        path = local_path(file.url)
+        try:
+            changed_ns = os.stat(path).st_ctime_ns
+        except OSError:
+            return False
+        began_ns = (time_of(run.run) + 1) * 1_000_000
+        return changed_ns > max(file.mtime_ns, began_ns) and not is_output(os.path.dirname(path))
 
-    return [replace(file, mtime_ns=-1) if is_touched(file) else file for file in run.inputs]
+    inputs = []
+    for file in run.inputs:
+        if is_touched(file):
+            file = replace(file, mtime_ns=-1)
+        inputs.append(file)
+    return inputs
 
 
 class Resumption:
@@ -174,24 +187,20 @@ class Resumption:
         self._settings = settings
         self._checkpoint = checkpoint
         self._is_resuming = kept is not None
+        self._ignores_code = ignores_code
+        self._key = ""
         if checkpoint:
             self._key = checkpoint_key(checkpoint, scope, settings)
-        else:
-            self._key = ""
-        if kept is None:
-            self._history = None
-        else:
+        self._history = None
+        if kept is not None:
             self._history = find_history(scope, kept, checkpoint, self._key)
         self._run = new_id()
-        self._ignores_code = ignores_code
-        if self._history:
-            self._lineage = self._history.lineage
-        else:
+        if self._history is None:
             self._lineage = scope + self._run
-        if self._history:
-            self._slots = self._history.latest.slots
-        else:
             self._slots = 0
+        else:
+            self._lineage = self._history.lineage
+            self._slots = self._history.latest.slots
         self._code: JobCodeFingerprints | None = None
 
     def planned_slots(self, slots: Callable[[], int]) -> Callable[[], int]:
@@ -228,25 +237,31 @@ class Resumption:
                 run=self._run,
                 bytes_max=self._settings.bytes_max,
                 checkpoint=self._checkpoint,
+                checkpoint_key=self._key,
                 slots=self._slots,
             )
-            resume = replace(resume, checkpoint_key=self._key)
-            plan = self._code.added_to(replace(plan, resume=resume), self._history)
+            plan = self._code.added_to(plan, resume, self._history)
         if self._history is not None and self._code is not None:
-            if not self._code.fingerprinter.may_be_seeded():
-                plan = replace(plan, seeds=self._history.latest.seeds)
-            if self._ignores_code and plan.resume is not None and -1 in plan.resume.class_order:
-                gone = plan.resume.classes[plan.resume.class_order.index(-1)]
-                raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {gone}")
-            plan = _with_earlier_splits(plan, self._history, ignores_code=self._ignores_code)
-            plan, matches = with_reusable(plan, self._history, ignores_code=self._ignores_code)
-            _refuse_second_append(plan, matches, self._history)
-            for line in _describe(plan, matches, self._history):
-                logger.warning("resume: %s", line)
+            plan = self._continued(plan, self._code, self._history)
         elif self._is_resuming:
             logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
         if self._checkpoint:
             self._begin_checkpoint(plan)
+        return plan
+
+    def _continued(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
+        """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
+        assert plan.resume is not None
+        if self._ignores_code and -1 in plan.resume.class_order:
+            gone = plan.resume.classes[plan.resume.class_order.index(-1)]
+            raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {gone}")
+        if not code.fingerprinter.may_be_seeded():
+            plan = replace(plan, seeds=history.latest.seeds)
+        plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
+        plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
+        _refuse_second_append(plan, matches, history)
+        for line in _describe(plan, matches, history):
+            logger.warning("resume: %s", line)
         return plan
 
     def _begin_checkpoint(self, plan: JobPlan) -> None:
@@ -277,9 +292,12 @@ class JobCodeFingerprints:
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
         self._frames: dict[tuple[str, int], CodeFingerprint] = {}
         for stage in job.stages:
-            for source in job.source_indexes(stage) or [0]:
+            sources = job.source_indexes(stage) or [0]
+            for source in sources:
                 roles = _function_roles(stage, source)
-                roles["input format"] = formats.get(source) if stage.sources else None
+                roles["input format"] = None
+                if stage.sources:
+                    roles["input format"] = formats.get(source)
                 if stage.output:  # Other stages leave their named outputs to a side stage.
                     roles |= named
                     roles[f"format of output {stage.output}"] = formats.get(stage.output)
@@ -296,55 +314,69 @@ class JobCodeFingerprints:
 
             self._dependencies = dependency_versions(job)
 
-    def added_to(self, plan: JobPlan, history: "History | None") -> JobPlan:
-        """Return the plan with its fingerprints, and with the class numbers of the rows in `history`."""
-        assert plan.resume is not None
-        bundle = self.fingerprinter.bundle
-        run = plan.resume.run
-        shared = {
-            f"the job's {name}": digest(value) for name, value in asdict(plan).items() if name not in _PLAN_IGNORED
-        }
-        shared["a shipped file"] = digest(bundle.files)
-        shared["the requirements"] = digest(bundle.requirements)
-        shared |= self._dependencies
-        fingerprints: list[Fingerprint] = []
-        sides = {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
-        for (name, source), code in [*self.stages.items(), *sides.items()]:
-            stage = plan.stage(StageName(name))
-            settings = shared | _settings_parts(plan, stage, source)
-            parts = _limited(code.parts) | dict.fromkeys(code.doubts, run) | settings
-            fixed = code if stage.is_side else self._frames.get((name, source))
-            reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
-            frame = digest(settings, reducing, fixed and (fixed.parts, fixed.doubts and run))
-            parents = {edge.source for edge in stage.edges}
-            variables = {
-                *code.variables,
-                *(each for one in fingerprints if one.stage in parents for each in one.variables),
-            }
-            files = self.fingerprinter.named_files(code, plan.params)
-            fingerprints.append(
-                Fingerprint(
-                    stage=name,
-                    source=source,
-                    parts=parts,
-                    variables=tuple(sorted(variables)),
-                    uses_position=code.uses_position,
-                    frame=frame,
-                    files=files,
-                )
-            )
-        # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
-        earlier = history.latest.classes if history else ()
-        classes = tuple(dict.fromkeys([*earlier, *self._classes]))
+    def added_to(self, plan: JobPlan, resume: ResumePlan, history: "History | None") -> JobPlan:
+        """Return the plan with `resume`, its fingerprints, and the class numbers of the rows in `history`."""
+        if history is None:
+            classes = tuple(dict.fromkeys(self._classes))
+            memo_size = memo_classes(len(classes))
+        else:  # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
+            classes = tuple(dict.fromkeys([*history.latest.classes, *self._classes]))
+            memo_size = history.latest.memo_classes
         numbers = {name: number for number, name in enumerate(self._classes)}
         resume = replace(
-            plan.resume,
-            fingerprints=tuple(fingerprints),
+            resume,
+            fingerprints=self._fingerprints(plan, resume.run),
             classes=classes,
             class_order=tuple(numbers.get(name, -1) for name in classes),
-            memo_classes=history.latest.memo_classes if history else memo_classes(len(classes)),
+            memo_classes=memo_size,
         )
         return replace(plan, resume=resume)
+
+    def _fingerprints(self, plan: JobPlan, run: str) -> tuple[Fingerprint, ...]:
+        """Return a fingerprint for each stage and input. A doubt gets the id of the run, so it matches no other."""
+        shared = self._shared_parts(plan)
+        codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
+        fingerprints: list[Fingerprint] = []
+        for (name, source), code in codes.items():
+            stage = plan.stage(StageName(name))
+            settings = shared | _settings_parts(plan, stage, source)
+            fixed = self._frames.get((name, source))
+            if stage.is_side:  # It has only formats.
+                fixed = code
+            variables = set(code.variables)
+            parents = {edge.source for edge in stage.edges}
+            for earlier in fingerprints:
+                if earlier.stage in parents:
+                    variables.update(earlier.variables)
+            fingerprint = Fingerprint(
+                stage=name,
+                source=source,
+                parts=_limited(code.parts) | dict.fromkeys(code.doubts, run) | settings,
+                variables=tuple(sorted(variables)),
+                uses_position=code.uses_position,
+                frame=_frame(settings, code, fixed, run),
+                files=self.fingerprinter.named_files(code, plan.params),
+            )
+            fingerprints.append(fingerprint)
+        return tuple(fingerprints)
+
+    def _shared_parts(self, plan: JobPlan) -> dict[str, str]:
+        """Return the hashes that belong to the fingerprint of every stage."""
+        fields = asdict(plan)
+        parts = {f"the job's {name}": digest(fields[name]) for name in fields if name not in _PLAN_IGNORED}
+        parts["a shipped file"] = digest(self.fingerprinter.bundle.files)
+        parts["the requirements"] = digest(self.fingerprinter.bundle.requirements)
+        return parts | self._dependencies
+
+
+def _frame(settings: dict[str, str], code: CodeFingerprint, fixed: CodeFingerprint | None, run: str) -> str:
+    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` has the roles that count in full."""
+    reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
+    if fixed is None:
+        return digest(settings, reducing)
+    if fixed.doubts:
+        return digest(settings, reducing, fixed.parts, run)
+    return digest(settings, reducing, fixed.parts)
 
 
 def _function_roles(stage: Stage, source: int) -> dict[str, object]:
@@ -379,7 +411,8 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         given = plan.sources[source]
         parts["an option of the input format"] = digest(describe_format(given.format))
         parts |= {f"input.{name}": digest(value) for name, value in asdict(given).items() if name not in _INPUT_IGNORED}
-    for name, output in (plan.outputs or {MAIN_OUTPUT: plan.output}).items():
+    outputs = plan.outputs or {MAIN_OUTPUT: plan.output}
+    for name, output in outputs.items():
         if stage.has_results and name in (stage.output, *plan.named_outputs):
             format = describe_format(output.format)
             parts[f"an option of output {name}"] = digest(
@@ -398,7 +431,9 @@ def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: boo
     if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
         return plan  # Such a stage pairs the tasks of its parents by number.
     earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
-    files = [with_layout(file, earlier[at]) if at in earlier else file for at, file in enumerate(plan.inputs)]
+    files = list(plan.inputs)
+    for number, file in earlier.items():
+        files[number] = with_layout(files[number], file)
     return with_splits(plan, files, splits)
 
 
@@ -415,21 +450,23 @@ def with_reusable(
     def locate(task: "KeptTask | None") -> tuple[int, int, int] | None:
         if task is None:
             return None
-        return (journals.setdefault((task.store, task.journal), len(journals)), task.offset, task.length)
+        journal = journals.setdefault((task.store, task.journal), len(journals))
+        return (journal, task.offset, task.length)
 
-    reusable: dict[str, list[tuple[int, int, int] | None]] = {
-        stage.name: [locate(matches[stage.name].reusable.get(partition)) for partition in range(stage.tasks)]
-        for stage in plan.stages
-        if matches[stage.name].reusable
-    }
+    reusable: dict[str, list[tuple[int, int, int] | None]] = {}
+    for stage in plan.stages:
+        tasks = matches[stage.name].reusable
+        if tasks:
+            reusable[stage.name] = [locate(tasks.get(partition)) for partition in range(stage.tasks)]
     used = {task.record.environment for one in matches.values() for task in one.reusable.values()}
     environments = {id: history.environments[id] for id in used}
     opened = {name: sorted(one.opened) for name, one in matches.items() if one.reusable and one.opened}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
-    earlier_code = tuple(
-        EarlierCode(name, job, tuple(tasks)) for name, one in matches.items() for job, tasks in one.earlier_code.items()
-    )
-    return replace(plan, resume=resume, output=replace(plan.output, earlier_code=earlier_code)), matches
+    earlier_code = list[EarlierCode]()
+    for name, one in matches.items():
+        earlier_code += [EarlierCode(name, job, tuple(partitions)) for job, partitions in one.earlier_code.items()]
+    output = replace(plan.output, earlier_code=tuple(earlier_code))
+    return replace(plan, resume=resume, output=output), matches
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
@@ -448,11 +485,11 @@ def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History
         yield f"nothing to reuse from job {history.latest.job}; running all tasks"
     for stage in plan.stages:
         one = matches[stage.name]
+        clauses = [f"{stage.name}: {len(one.reusable)} of {stage.tasks} tasks can be reused"]
+        clauses += [f"{len(tasks)} of them ran with the code of job {job}" for job, tasks in one.earlier_code.items()]
         common = one.reasons.most_common(_REASONS_MAX)
-        reasons = [f"{count} must run because {reason}" for reason, count in common]
-        reasons[:0] = [
-            f"{len(tasks)} of them ran with the code of job {job}" for job, tasks in one.earlier_code.items()
-        ]
-        if others := one.reasons.total() - sum(count for _, count in common):
-            reasons.append(f"{others} for other reasons")
-        yield "; ".join([f"{stage.name}: {len(one.reusable)} of {stage.tasks} tasks can be reused", *reasons])
+        clauses += [f"{count} must run because {reason}" for reason, count in common]
+        others = one.reasons.total() - sum(count for _, count in common)
+        if others:
+            clauses.append(f"{others} for other reasons")
+        yield "; ".join(clauses)
