@@ -111,7 +111,9 @@ class JobTally(msgspec.Struct, array_like=True):
             count_file(totals.undecodable_lines, file, count, files_max=JOB_FILES_MAX)
 
     def _count_names(self) -> int:
-        return len(self.counters) + sum(map(len, msgspec.structs.astuple(self.notes)))
+        """Count the names that have no limit of their own, as those of files do."""
+        notes = self.notes
+        return len(self.counters) + len(notes.warnings) + len(notes.params_read) + len(notes.params_unset)
 
     def of_stage(self, name: str) -> StageTally:
         return self.stages.get(name) or StageTally()
@@ -121,16 +123,18 @@ class JobTally(msgspec.Struct, array_like=True):
 
     def sorted_notes(self) -> JobNotes:
         """Return a copy of the notes, with each dict in the order of its keys."""
-        return JobNotes(*(dict(sorted(by_name.items())) for by_name in msgspec.structs.astuple(self.notes)))
+        fields = msgspec.structs.astuple(self.notes)
+        if not any(fields):
+            return JobNotes()
+        return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
 
     def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
         """Return the totals by task kind and phase, given the kind of each stage."""
-        by_kind: dict[str, StageTally] = {}
+        by_kind: dict[str, list[StageTally]] = {}
         for name, stage in self.stages.items():
-            total = by_kind.setdefault(kinds[name].value, StageTally())
-            add_counts(total.phase_us, stage.phase_us)
-            add_counts(total.phase_bytes, stage.phase_bytes)
-        return {kind: phases for kind in sorted(by_kind) if (phases := _phases(by_kind[kind]))}
+            if stage.phase_us or stage.phase_bytes:
+                by_kind.setdefault(str(kinds[name]), []).append(stage)
+        return {kind: _phases(by_kind[kind]) for kind in sorted(by_kind)}
 
     def bad_records_error(self, allowed: int) -> str:
         """Return an error message if the job has skipped more than `allowed` records, otherwise ""."""
@@ -159,6 +163,11 @@ class JobTally(msgspec.Struct, array_like=True):
         return None
 
 
-def _phases(total: StageTally) -> dict[str, PhaseTotals]:
-    names = sorted(total.phase_us | total.phase_bytes)
-    return {name: PhaseTotals(total.phase_us.get(name, 0) / 1e6, total.phase_bytes.get(name)) for name in names}
+def _phases(stages: list[StageTally]) -> dict[str, PhaseTotals]:
+    first, *others = stages
+    spent_us = dict(first.phase_us)
+    moved = dict(first.phase_bytes)
+    for stage in others:
+        add_counts(spent_us, stage.phase_us)
+        add_counts(moved, stage.phase_bytes)
+    return {name: PhaseTotals(spent_us.get(name, 0) / 1e6, moved.get(name)) for name in sorted(spent_us | moved)}

@@ -5,7 +5,7 @@ Use `now()` for waits and deadlines, and `wall()` only for display.
 
 import time
 from bisect import bisect_left
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Protocol
 
 _LAST_MS = 253_402_300_799_999  # The end of the year 9999.
@@ -61,13 +61,13 @@ def rfc3339(unix_ms: int) -> str:
     Times outside the years 1970 to 9999, which only a faulty clock produces, are clamped to that range.
     """
     unix_ms = min(max(0, unix_ms), _LAST_MS)
-    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
-    return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{unix_ms % 1000:03d}Z"
+    seconds, milliseconds = divmod(unix_ms, 1000)
+    return time.strftime("%Y-%m-%dT%H:%M:%S.", time.gmtime(seconds)) + f"{milliseconds:03d}Z"
 
 
-def parse_rfc3339(time: str) -> int:
+def parse_rfc3339(text: str) -> int:
     """Return the Unix milliseconds of a result of `rfc3339`."""
-    return round(datetime.fromisoformat(time).timestamp() * 1000)
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
 def update_median(usual: float, latest: float) -> float:

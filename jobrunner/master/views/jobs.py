@@ -104,6 +104,7 @@ _OWNER_BYTES = 160
 _ROWS_MAX = 6_144  # Rows per response, so that the event loop is not blocked for long.
 _SCANNED_MAX = 5_000  # Jobs scanned per list request.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
+_EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
 _FOUND_MAX = 10  # Ids per response to FindJobs.
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
 OMITTED = "jobrunner.omitted"
@@ -285,7 +286,7 @@ def job_history(state: MasterState, request: GetHistory, *, bytes_max: int = PAG
         now = _task_activity(state, job, task)
     events = (event for event in job.history.events() if event.number > request.after)
     entries = (_history_entry(event) for event in events if task is None or event.concerns(task))
-    page, more = _page(entries, bytes_max, request.limit)
+    page, more = _page(entries, bytes_max, request.limit or _EVENTS_MAX)
     history = JobHistory(of=str(task or request.job), now=now, events=page, dropped=job.history.dropped)
     if more:
         return replace(history, next=page[-1].number)

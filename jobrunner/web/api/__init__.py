@@ -4,4 +4,5 @@ app           dispatch and response cache       routes     route table, paramete
 rest          handlers                          openapi    OpenAPI document
 submission    job submission through a worker   events     Server-Sent Events
 source        the handlers' data source         trace      Perfetto export
+views         JSON of attempts and parts
 """
