@@ -26,7 +26,6 @@ from jobrunner.functions.random_numbers import generators_borrowed
 from jobrunner.functions.slot_state import new_slot, random_state_kept
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import AttemptId, StageName
-from jobrunner.launch.isolation import Isolation
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
 from jobrunner.planner.request import JobRequest
@@ -40,6 +39,7 @@ from jobrunner.runtime.replay import LocalAttempts
 from jobrunner.runtime.user_code import describe_failure, original_error
 from jobrunner.shipping.bundle import open_code
 from jobrunner.shipping.loading.side_files import files_here
+from jobrunner.shipping.packing.isolation import Isolation
 from jobrunner.shipping.packing.pickling import shipped_functions, snapshot_of
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.spec.settings import Settings

@@ -29,6 +29,7 @@ from jobrunner.shipping.bundle import (
     pickle_code,
 )
 from jobrunner.shipping.loading.importing import is_installed
+from jobrunner.shipping.packing.isolation import refuse_leftover_state
 from jobrunner.shipping.packing.local_modules import find_modules, import_root
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.shipping.packing.table_writes import refuse_table_writes
@@ -58,6 +59,8 @@ def snapshot_of(job: JobGraph) -> JobSnapshot:
 
 def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes_max: int) -> bytes:
     """Serialize a job as `pack_job` does, without side effects."""
+    if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
+        refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)

@@ -6,10 +6,13 @@ heap, so there is a rule instead: a task must not change a variable or an object
     refused after the task    globals, class attributes, closure variables, default arguments, and their contents
     allowed                   random generators, which each task reseeds, and mocks
     allowed, and reset        functools caches, process-wide settings, the environment, lazily imported modules
+
+A change cannot be undone, so later jobs that reach it are refused too, until the user has set the variable again.
 """
 
 import os
 import sys
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -28,6 +31,7 @@ from jobrunner.shipping.packing.local_modules import is_local_module
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 
 _LARGE_BYTES = 1 << 20  # Comparing a larger value after each task could take longer than the task.
+_FAILED_RUNS_MAX = 100  # Each remembered run keeps its values alive.
 
 
 class _Variable(msgspec.Struct, frozen=True):
@@ -65,8 +69,10 @@ class Isolation(Fingerprinter):
         self._cache_misses: dict[Any, int] = {}
         self._unset_properties: list[tuple[dict[str, object], str]] = []  # An instance's __dict__ and a key.
         self._cached_properties: dict[type, list[str]] = {}
+        self._rebound: list[_Variable] = []  # With the values that a failed run has left in them.
+        self._changed: list[_Content] = []
 
-        owners: list[ModuleType | type] = [*(sys.modules[name] for name in sorted(snapshot.used)), *snapshot.classes]
+        owners = _owners_of(snapshot)
         names = [name for name in snapshot.names if not name.startswith("__")]
         self._variables = [_Variable(owner, name, vars(owner).get(name, MISSING)) for owner in owners for name in names]
 
@@ -83,16 +89,46 @@ class Isolation(Fingerprinter):
     @contextmanager
     def task(self) -> Iterator[None]:
         """Run one task in the block. Raises SpecError if it has changed any but a large object."""
-        with self.process():
-            yield
-        for variable in self._variables:
-            if variable.is_rebound():
-                raise _refusal(_describe(variable))
-        self._check_contents(large=False)
+        with self._remembering_changes():
+            with self.process():
+                yield
+            for variable in self._variables:
+                if variable.is_rebound():
+                    raise _refusal(_describe(variable))
+            self._check_contents(large=False)
 
     def check_large_objects(self) -> None:
         """Raise SpecError if any task has changed a large object. Call this before the result is used."""
-        self._check_contents(large=True)
+        with self._remembering_changes():
+            self._check_contents(large=True)
+
+    def leftover_in(self, snapshot: JobSnapshot) -> str | None:
+        """Describe a change by this run's tasks that is still in effect, and that another job's snapshot reaches."""
+        owners = _owners_of(snapshot)
+        for variable in self._rebound:
+            is_reached = variable.name in snapshot.names and variable.owner in owners
+            if is_reached and not variable.is_rebound():
+                return _describe(variable)
+        reached = {id(value) for _, value in _state_of(snapshot)}
+        for content in self._changed:
+            if id(content.value) in reached and self._has_changed(content):
+                return content.description
+        return None
+
+    @contextmanager
+    def _remembering_changes(self) -> Iterator[None]:
+        """If the block fails, for whatever reason, record everything that tasks have changed."""
+        try:
+            yield
+        except BaseException:
+            for variable in self._variables:
+                if variable.is_rebound():
+                    value = vars(variable.owner).get(variable.name, MISSING)
+                    self._rebound.append(_Variable(variable.owner, variable.name, value))
+            self._changed = [content for content in self._contents if self._has_changed(content)]
+            if self._rebound or self._changed:
+                _failed_runs.append(self)
+            raise
 
     @contextmanager
     def process(self) -> Iterator[None]:
@@ -126,12 +162,13 @@ class Isolation(Fingerprinter):
 
     def _check_contents(self, *, large: bool) -> None:
         for content in self._contents:
-            if content.is_large != large:
-                continue
-            now = self._own_fingerprint(content.value)
-            # An object that pickles differently each time cannot be compared.
-            if now != content.fingerprint and now == self._own_fingerprint(content.value):
+            if content.is_large == large and self._has_changed(content):
                 raise _refusal(content.description)
+
+    def _has_changed(self, content: _Content) -> bool:
+        now = self._own_fingerprint(content.value)
+        # An object that pickles differently each time cannot be compared.
+        return now != content.fingerprint and now == self._own_fingerprint(content.value)
 
     # --- fingerprints -------------------------------------------------------------------------------------------------
 
@@ -162,6 +199,25 @@ class Isolation(Fingerprinter):
         if is_generator(value) or _is_mock(value) or type(value) is WeakKeyDictionary:
             return ("may change",)
         return super()._of_object(value)
+
+
+_failed_runs: deque[Isolation] = deque(maxlen=_FAILED_RUNS_MAX)
+
+
+def refuse_leftover_state(snapshot: JobSnapshot) -> None:
+    """Raise SpecError if a job would start from what a task of an earlier inline run has left in this process."""
+    for run in _failed_runs:
+        description = run.leftover_in(snapshot)
+        if description is not None:
+            raise SpecError(
+                f"{description} still holds what a task of an earlier inline run or preview left in it; "
+                "run the statement that defines it again"
+            )
+
+
+def _owners_of(snapshot: JobSnapshot) -> list[ModuleType | type]:
+    modules = [sys.modules[name] for name in sorted(snapshot.used)]
+    return [*modules, *snapshot.classes]
 
 
 def _state_of(snapshot: JobSnapshot) -> Iterator[tuple[str, object]]:

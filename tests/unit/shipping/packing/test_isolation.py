@@ -7,7 +7,7 @@ import os
 import random
 import sys
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from email.message import Message
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 
 from jobrunner import Job, SpecError, Sum, TaskError, TotalOrder, counter, from_items, param
+from jobrunner.shipping.packing import isolation
 from jobrunner.testing import run_inline
 
 TOTAL = 0
@@ -31,6 +32,13 @@ LARGE = np.zeros(1 << 20)
 MOCK = MagicMock(return_value=1)
 AUTOSPEC = create_autospec(lambda n: n, return_value=2)
 RANDOM, NUMPY_RANDOM = random.Random(1), np.random.default_rng(1)
+
+
+@pytest.fixture(autouse=True)
+def forget_failed_runs() -> Iterator[None]:
+    """The tests share the globals above, and do not set them again."""
+    yield
+    isolation._failed_runs.clear()
 
 
 class Tally:
@@ -226,3 +234,33 @@ def test_environment_and_decimal_context_are_restored() -> None:
         yield os.environ["SET_IN_TASK"], decimal.getcontext().prec
 
     assert run_inline(Job(map=change), range(2)) == [("x", 27)] * 2 and "SET_IN_TASK" not in os.environ
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_state_that_a_refused_or_failed_run_left_is_not_shipped(fails: bool, tmp_path: Path) -> None:
+    """After a notebook's preview of this job, a real run would drop the previewed records as duplicates."""
+    seen: set[int] = set()
+
+    def first_time(n: int) -> Any:
+        if n not in seen:
+            seen.add(n)
+            yield n, 1 / (not fails or param("divisor", 0))
+
+    with pytest.raises((SpecError, ZeroDivisionError, TaskError)):
+        run_inline(Job(map=first_time), [1])
+    with pytest.raises(SpecError, match=r"closure variable 'seen' .* still holds what a task"):
+        Job(map=first_time).run(items=[1], output=tmp_path / "out", params={"divisor": 1})
+    assert run_inline(Job(map=lambda n: [(n, 1)]), [1]) == [(1, 1)], "other jobs do not reach it"
+    seen.clear()
+    assert run_inline(Job(map=lambda n: [(n, len(seen))]), [1]) == [(1, 0)]
+
+
+def test_global_that_a_refused_run_rebound_is_shipped_once_it_is_set_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(globals(), "TOTAL", 100)
+    with pytest.raises(SpecError, match="a task changed global 'TOTAL'"):
+        run_inline(Job(map=lambda n: [(n, in_global(n))]), [1])
+    reader = Job(map=lambda n: [(n, TOTAL)])
+    with pytest.raises(SpecError, match=r"global 'TOTAL' .* still holds what a task"):
+        run_inline(reader, [1])
+    globals()["TOTAL"] = 200
+    assert run_inline(reader, [1]) == [(1, 200)]
