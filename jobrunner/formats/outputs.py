@@ -37,10 +37,10 @@ class BadOutput(TaskError):
 class RowBatch(msgspec.Struct, frozen=True):
     """An Arrow record batch that a Dataset emits in place of its rows, so that they keep their types."""
 
-    batch: Any
+    batch: pa.RecordBatch
 
 
-def as_pair(pair: Any) -> tuple[Any, Any]:
+def as_pair(pair: object) -> tuple[Any, Any]:
     """Return the key and value. Raises BadOutput for an item that is not a pair."""
     if not isinstance(pair, (tuple, list)) or len(pair) != 2:
         raise BadOutput(object_reuse.describe_non_pair(pair), value=f"{pair!r:.200}")
@@ -82,7 +82,7 @@ class RecordWriter:
             count += 1
         return count
 
-    def write_columns(self, keys: Any, values: Any) -> bool:
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         """Write two Arrow arrays (string, binary, int64, float64 or null), or return False to receive them as pairs."""
         return False
 
@@ -111,7 +111,7 @@ class RowWriter:
 class RowTexts(Protocol):
     """A converter of one attempt's rows to text, for the built-in formats whose columns need no common type."""
 
-    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, pa.Array]:
         """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
         ...
 
@@ -327,7 +327,7 @@ class PartWriter:
         """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
         self.records += self._writer.write_pairs(pairs)
 
-    def write_columns(self, keys: Any, values: Any) -> bool:
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         return self._count(self._writer.write_columns(keys, values), len(keys))
 
     def write_cells(self, keys: Any, values: Any) -> bool:
@@ -337,15 +337,14 @@ class PartWriter:
         stats = self._writer.close()
         if isinstance(stats, FileStats):
             self.stats = stats
-        else:
-            self.stats = FileStats()
 
     def release(self) -> None:
         """Drop the last reference to the writer."""
         del self._writer
 
     def _count(self, is_written: bool, pairs: int) -> bool:
-        self.records += pairs if is_written else 0
+        if is_written:
+            self.records += pairs
         return is_written
 
 
@@ -366,7 +365,7 @@ def writing_rows(plan: OutputPlan, file: BinaryIO, schema: pa.Schema) -> Abstrac
 
 @contextmanager
 def _writing(
-    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: Any, workspace: Workspace | None
+    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: str | pa.Schema, workspace: Workspace | None
 ) -> Iterator[PartWriter]:
     name = type(plan.format).__name__
     codec = compression_of(plan.extension.removeprefix(plan.format.extension))
@@ -397,14 +396,18 @@ def _writing(
 
 
 def _open_writer(
-    format: OutputFormat, opener: str, kind: type, stream: _Stream, schema: Any
+    format: OutputFormat, opener: str, kind: type, stream: _Stream, schema: str | pa.Schema
 ) -> tuple[PartWriter, weakref.ref[_Stream]]:
     writer = getattr(format, opener)(stream, schema)
     if not isinstance(writer, kind):
         found = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
         raise TaskError(f"{found}, expected a jobrunner.{kind.__name__}")
-    for name in ("write", "write_batch", "close") if kind is RowWriter else ("write", "close"):
-        if inspect.isgeneratorfunction(method := getattr(writer, name)) or inspect.iscoroutinefunction(method):
+    names = ["write", "close"]
+    if kind is RowWriter:
+        names.append("write_batch")
+    for name in names:
+        method = getattr(writer, name)
+        if inspect.isgeneratorfunction(method) or inspect.iscoroutinefunction(method):
             raise TaskError(f"{type(writer).__name__}.{name}() would never run, because it is async or has a yield")
     return PartWriter(writer), weakref.ref(stream)
 
@@ -413,7 +416,8 @@ def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
     """Flush any wrapper that a released writer left open. Most have done so in their finalizers."""
     if stream() is not None:
         gc.collect()
-    if (alive := stream()) is not None:
+    alive = stream()
+    if alive is not None:
         for wrapper in gc.get_referrers(alive):
             if isinstance(wrapper, io.IOBase):
                 with suppress(ValueError):  # It is closed.
@@ -424,7 +428,8 @@ class _Sink:
     """The destination of a stream. It records the first error, in case the writer ignores it."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.bytes = self.late_bytes = 0
+        self.bytes = 0
+        self.late_bytes = 0
         self.is_finished = False  # Later writes are discarded, and counted in `late_bytes`.
         self.error: Exception | None = None
         self._file = file

@@ -73,12 +73,18 @@ class AsyncCalls(Generic[Tag]):
         self._task = task()
         self._loop = slot_state().loop
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
-        self._limiter = slot_state().limiter(function.limits) if function.limits.rate else None
+        self._limiter: RateLimiter | None = None
+        if function.limits.rate:
+            self._limiter = slot_state().limiter(function.limits)
         self._concurrency = function.limits.concurrency or CONCURRENCY
-        self._window_max = self._concurrency * (1 if batches else WINDOW_FACTOR)
-        self._items_max = 1 if batches else ITEMS_MAX
+        if batches:
+            self._window_max = self._concurrency
+            self._items_max = 1
+        else:
+            self._window_max = self._concurrency * WINDOW_FACTOR
+            self._items_max = ITEMS_MAX
         self._changed = threading.Event()  # A call has finished, or has produced items.
-        self._unstarted: deque[tuple[_Call[Tag], Any]] = deque()  # Calls on their way to the loop, with arguments.
+        self._unstarted: deque[tuple[_Call[Tag], object]] = deque()  # Calls on their way to the loop, with arguments.
         # Owned by the task's thread.
         self._window: deque[_Call[Tag]] = deque()
         self._started = 0
@@ -90,7 +96,7 @@ class AsyncCalls(Generic[Tag]):
 
     # --- in the task's thread ---
 
-    def run(self, arguments: Iterable[tuple[Tag, Any]]) -> Iterator[tuple[Tag, list[Any], BaseException | None]]:
+    def run(self, arguments: Iterable[tuple[Tag, object]]) -> Iterator[tuple[Tag, list[Any], BaseException | None]]:
         """Call the function for each (tag, argument), and yield (tag, items, error) in the same order.
 
         The items of an async generator may come in several parts. Unless `skips` is set, the consumer must stop at the
@@ -120,10 +126,11 @@ class AsyncCalls(Generic[Tag]):
     def _is_ready(self, call: _Call[Tag]) -> bool:
         return call.is_done or (bool(call.items) and not self._skips)
 
-    def _start_next(self, unread: Iterator[tuple[Tag, Any]]) -> bool:
+    def _start_next(self, unread: Iterator[tuple[Tag, object]]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
         for tag, argument in unread:
-            call = _Call(tag, self._task.split, None if self._reads_input else self._cursor.mark())
+            mark = None if self._reads_input else self._cursor.mark()
+            call = _Call(tag, self._task.split, mark)
             self._window.append(call)
             self._started += 1
             self._unstarted.append((call, argument))
@@ -168,7 +175,7 @@ class AsyncCalls(Generic[Tag]):
         self._is_stopped = True
         return list(self._running.values())
 
-    async def _call(self, call: _Call[Tag], argument: Any) -> None:
+    async def _call(self, call: _Call[Tag], argument: object) -> None:
         context = AsyncCall(call.split, call.named_rows)
         if not self._reads_input:
             current_call.set(context)
@@ -196,7 +203,7 @@ class AsyncCalls(Generic[Tag]):
         if not self._changed.is_set():
             self._changed.set()
 
-    async def _add(self, call: _Call[Tag], item: Any) -> None:
+    async def _add(self, call: _Call[Tag], item: object) -> None:
         call.items.extend(self._yielded(item))
         self._task.progress()
         if self._skips:

@@ -65,14 +65,13 @@ class Split:
         self._url = ""  # Of the latest file.
         self._undecodable: dict[str, int] = {}  # By file.
         self._undecodable_total = 0  # The value of the counter when `_undecodable` was last updated.
-        if files := len(
-            {file_range.file for file_range in ranges}
-        ):  # For setup() and close(), which have no current record.
+        # setup() and close() have no current record, so they see the split as a whole.
+        files = len({file_range.file for file_range in ranges})
+        if files == 1:
             whole = FileRange(ranges[0].file, ranges[0].start, self.bytes)
-            if files == 1:
-                task.split = split_info(plan.inputs, whole)
-            else:
-                task.split = SharedSplit(files)
+            task.split = split_info(plan.inputs, whole)
+        elif files:
+            task.split = SharedSplit(files)
 
     @property
     def bytes(self) -> int:
@@ -103,6 +102,7 @@ class Split:
         files = self._plan.inputs
         task = self._task
         budget = self._budget
+        open_range = budget.open_file_range if budget else open_file_range
         for file_range in self._ranges:
             if budget and not budget.left:
                 return
@@ -110,7 +110,7 @@ class Split:
             self._url = files[file_range.file].url
             task.split = split_info(files, file_range)
             plan = self.bad.plan = self._plan.input_of(file_range.file)
-            yield (budget.open_file_range if budget else open_file_range)(
+            yield open_range(
                 plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
             )
 
@@ -120,7 +120,9 @@ def split_info(files: Sequence[InputFile], file_range: FileRange) -> SplitInfo:
     url = files[file_range.file].url
     if files[file_range.file].split is not None:
         return SplitInfo(url, 0, 0)
-    return SplitInfo(local_path(url) if is_local(url) else url, file_range.start, file_range.length)
+    if is_local(url):
+        url = local_path(url)
+    return SplitInfo(url, file_range.start, file_range.length)
 
 
 class StepOutput:
@@ -138,7 +140,7 @@ class StepOutput:
     def batches(self) -> Iterator[RecordReader]:
         yield _PairSource(self._runs)
 
-    def rows(self) -> Iterator[Any]:
+    def rows(self) -> Iterator[pa.RecordBatch]:
         """Yield the batches of shuffle rows, without decoding them."""
         for run in self._runs:
             yield from run.batches()
@@ -160,7 +162,7 @@ class _PairSource(RecordReader):
         for run in self._runs:
             yield from map(list, map(pairs_of, run.batches()))
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         for run in self._runs:
             for rows in run.batches():
                 columns = plain_columns(rows)
@@ -170,7 +172,7 @@ class _PairSource(RecordReader):
                     yield from _pair_batches(list(pairs_of(rows)))
 
 
-def _pair_batches(pairs: list[tuple[Any, Any]]) -> Iterator[Any]:
+def _pair_batches(pairs: list[tuple[object, object]]) -> Iterator[pa.RecordBatch]:
     """Convert pairs to record batches with columns key and value. Raises TaskError if Arrow has no type for them."""
     try:
         yield from batches_of(pairs)
@@ -205,14 +207,22 @@ def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task, *, fir
 
 
 def _fetch_edge(
-    run: ipc.ExecuteAttempt, edge: EdgeInput, outputs: ipc.Outputs, limits: ShufflePlan, progress: Callable[[], None],
+    run: ipc.ExecuteAttempt,
+    edge: EdgeInput,
+    outputs: ipc.Outputs,
+    limits: ShufflePlan,
+    progress: Callable[[], None],
     first_partition: int,
-) -> FetchedRuns:  # fmt: skip
-    share = edge.share
+) -> FetchedRuns:
+    partition = first_partition + run.start.attempt.partition
+    maps = None
+    if edge.share:
+        partition = edge.share.reducer
+        maps = range(edge.share.first, edge.share.last)
     return fetch_runs(
         msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
-        share.reducer if share else first_partition + run.start.attempt.partition,
-        range(share.first, share.last) if share else None,
+        partition,
+        maps,
         own_directory=run.directory_id,
         blocks_root=Path(run.directory, "blocks"),
         job=run.start.attempt.job,

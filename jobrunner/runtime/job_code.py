@@ -140,11 +140,12 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         from jobrunner.shipping.loading.side_files import enter_files
 
         enter_files(bundle.files, code_file)
-    checkpoints = [plan.resume.checkpoint] if plan.resume else []
-    preload([plan.output.url, *checkpoints, *(file.url for file in plan.inputs if file.split is None)])
+    preload(_urls_of(plan))
     len(plan.splits)  # Decode the splits once, before slots are forked.
     files = portable.open_files()
-    directory = os.getcwd() if bundle.files else ""
+    directory = ""
+    if bundle.files:
+        directory = os.getcwd()
     functions = _import_functions(bundle, worker_directory)
     if directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(directory)
@@ -162,15 +163,28 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         open_files=len(portable.open_files() - files),
         reuse_processes=bundle.reuse_processes,
     )
-    plan = code.plan_with_formats()
-    outputs = [output.format for output in (plan.output, *plan.outputs.values())]
-    require_extras([*(source.format for source in plan.sources), *outputs], where="on this worker")
-    for format in (*(source.format for source in plan.sources), *outputs):
-        for module in format.preload:
-            importlib.import_module(module)
+    _import_format_libraries(code.plan_with_formats())
     if any(is_batch(function) for stage in functions.stages.values() for function in (stage.map, *stage.maps)):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
+
+
+def _urls_of(plan: JobPlan) -> list[str]:
+    """Return the URLs that the job's tasks access."""
+    urls = [plan.output.url]
+    if plan.resume:
+        urls.append(plan.resume.checkpoint)
+    return urls + [file.url for file in plan.inputs if file.split is None]
+
+
+def _import_format_libraries(plan: JobPlan) -> None:
+    """Import them once, before slots are forked. Raises SpecError if an extra is missing."""
+    formats = [source.format for source in plan.sources]
+    formats += [output.format for output in (plan.output, *plan.outputs.values())]
+    require_extras(formats, where="on this worker")
+    for format in formats:
+        for module in format.preload:
+            importlib.import_module(module)
 
 
 def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
@@ -202,8 +216,11 @@ def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
         return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
         own = _functions_of(stage, functions)
-        is_map = stage.kind is TaskKind.MAP
-        if may_leave_state((own.map, *own.maps, own.combine, own.partition) if is_map else (own.reduce,)):
+        if stage.kind is TaskKind.MAP:
+            is_stateful = may_leave_state((own.map, *own.maps, own.combine, own.partition))
+        else:
+            is_stateful = may_leave_state((own.reduce,))
+        if is_stateful:
             return range(position, len(plan.stages))
     return range(0)
 

@@ -14,6 +14,7 @@ from operator import length_hint
 from typing import Any, cast
 
 import msgspec
+import pyarrow as pa
 
 from jobrunner.errors import BadInput, JobrunnerError
 from jobrunner.failpoints import failpoint
@@ -90,9 +91,13 @@ def run_map(
 
 
 def _open_input(
-    run: ipc.ExecuteAttempt, plan: JobPlan, stage: StagePlan, task: Task, on_fetched: Callable[[], None],
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    stage: StagePlan,
+    task: Task,
+    on_fetched: Callable[[], None],
     storage: TaskStorage,
-) -> tuple[MapInput, int]:  # fmt: skip
+) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
     if not run.outputs:
@@ -118,10 +123,15 @@ def _map_to_blocks(
     attempt = run.start.attempt
     token = run.start.token
     side = SidePartitions(plan, run.start, mapper.task)
-    results = mapper.tables() if mapper.function.batch else mapper.results()
+    if mapper.function.batch:
+        results = mapper.tables()
+    else:
+        results = mapper.results()
     if plan.named_outputs and (code.combine is not None or code.partition is not None):
         results = side.named.only_in(results)
-    cuts = sampled_cuts(shuffle.reducers) if isinstance(code.map, ForwardRows) and code.map.by_range else shuffle.cuts
+    cuts = shuffle.cuts
+    if isinstance(code.map, ForwardRows) and code.map.by_range:
+        cuts = sampled_cuts(shuffle.reducers)
     writer = MapOutputWriter(
         scratch_dir=run.scratch,
         path=block_file(run.directory + "/blocks", attempt, token),
@@ -227,10 +237,11 @@ class MapRunner:
 
     def pairs(self) -> Iterator[Any]:
         """Yield all results as pairs, including those of a batch function. Count them and report progress."""
-        tables = chain.from_iterable(map(table_pairs, self.tables()))
-        return self._meter.watch(tables if self.function.batch else self.results())
+        if self.function.batch:
+            return self._meter.watch(chain.from_iterable(map(table_pairs, self.tables())))
+        return self._meter.watch(self.results())
 
-    def tables(self) -> Iterator[Any]:
+    def tables(self) -> Iterator[pa.Table | pa.RecordBatch]:
         """Yield the results of setup(), of the batch function for each batch, and of close()."""
         if self.function.per_task:
             return self.function.around(self.function.call(self._task_batches()))
@@ -244,7 +255,8 @@ class MapRunner:
         """Return the attempt's nonzero counters."""
         records = self._records - self._cursor.unread  # A limit stops in the middle of a step.
         ours = {**self._input.counters(records), "map.output_records": self._meter.count + self._written}
-        return {**self.task.counted(), **{name: count for name, count in ours.items() if count}, **self.bad.counters}
+        nonzero = {name: count for name, count in ours.items() if count}
+        return {**self.task.counted(), **nonzero, **self.bad.counters}
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
         """Return the attempt's counters and notes."""
@@ -268,8 +280,8 @@ class MapRunner:
                 remedy = "set input.encoding correctly, or set input.errors = replace"
                 error.add_note(f"a column contains undecodable bytes: {remedy}")
             position = self._cursor.position()
-            late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
-            if position is None or late or isinstance(error, BadInput | GeneratorExit):
+            is_late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
+            if position is None or is_late or isinstance(error, BadInput | GeneratorExit):
                 raise
             raise UserCodeError(error, position, self._cursor.shown_record()) from error
 
@@ -278,8 +290,10 @@ class MapRunner:
         yield watch(self.function.opening())
         if self.function.is_async:
             yield from self._map_async()
+        elif self.function.whole:
+            yield from map(watch, self._map_split())
         else:
-            yield from map(watch, self._map_split()) if self.function.whole else self._map_records(watch)
+            yield from self._map_records(watch)
         self._leave_input()
         yield watch(self.function.closing())
 
@@ -299,7 +313,7 @@ class MapRunner:
             items = read_once(self._steps())
         yield items_of(self.function.call(items), counted=self.function.counted)
 
-    def _rows(self) -> Iterator[Any]:
+    def _rows(self) -> Iterator[pa.RecordBatch]:
         for rows in cast(StepOutput, self._input).rows():
             yield rows
             self.task.progress()
@@ -311,11 +325,16 @@ class MapRunner:
             return
         for records in self._steps():
             is_slow = length_hint(records) == 1
-            results = map(function.call, records) if function.always_iterable else function.results(records)
-            pairs = chain.from_iterable(results)
-            yield watch(pairs) if is_slow else pairs
+            if function.always_iterable:
+                pairs = chain.from_iterable(map(function.call, records))
+            else:
+                pairs = chain.from_iterable(function.results(records))
+            if is_slow:
+                yield watch(pairs)
+            else:
+                yield pairs
 
-    def _map_good_records(self, records: Iterable[Any]) -> Iterator[Any]:
+    def _map_good_records(self, records: Iterable[object]) -> Iterator[Any]:
         """Map records individually, discarding all pairs of a record for which the function raises."""
         function = self.function
         keeps = self.bad.plan.on_error == "keep"
@@ -329,7 +348,7 @@ class MapRunner:
                 yield from pairs
             self.task.progress()
 
-    def _skip(self, record: Any, error: BaseException) -> None:
+    def _skip(self, record: object, error: BaseException) -> None:
         """Count the current record as bad, or raise `error` if the record has not caused it."""
         if isinstance(error, JobrunnerError | MemoryError | ImportError) or not isinstance(error, Exception):
             raise error
@@ -341,18 +360,27 @@ class MapRunner:
 
         function = self.function
         skips = self.bad.plan.on_error != "fail"
-        calls = AsyncCalls[Any](
-            function,
-            returned=function.items if function.batch else lambda it: map(copy_pair_if_mutable, function.items(it)),
-            yielded=function.items if function.batch else lambda pair: (copy_pair_if_mutable(pair),),
-            batches=function.batch,
-            skips=skips,
-        )
-        arguments: Iterable[Any] = self._batches() if function.batch else chain.from_iterable(self._steps())
+        arguments: Iterable[object]
+        if function.batch:
+            calls = AsyncCalls[object](
+                function, returned=function.items, yielded=function.items, batches=True, skips=skips
+            )
+            arguments = self._batches()
+        else:
+            calls = AsyncCalls[object](
+                function,
+                returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
+                yielded=lambda pair: (copy_pair_if_mutable(pair),),
+                skips=skips,
+            )
+            arguments = chain.from_iterable(self._steps())
         if function.whole:
             arguments = [read_once(self._steps())]
-        keeps = self.bad.plan.on_error == "keep"  # The function may mutate the record.
-        for original, items, error in calls.run((copy_if_mutable(one) if keeps else None, one) for one in arguments):
+        if self.bad.plan.on_error == "keep":  # The function may mutate the record.
+            tagged = ((copy_if_mutable(one), one) for one in arguments)
+        else:
+            tagged = ((None, one) for one in arguments)
+        for original, items, error in calls.run(tagged):
             if error is None:
                 yield items
             elif skips:
@@ -365,18 +393,25 @@ class MapRunner:
         for batch in self._batches():
             yield self.function.table(batch)
 
-    def _batches(self) -> Iterator[Any]:
+    def _batches(self) -> Iterator[pa.RecordBatch | bytes]:
         for source in self._input.batches():
-            blocks = self.function.blocks and hasattr(source, "blocks")
-            for batch in phased("read", cast("BatchReader", source).blocks() if blocks else source.batches()):
+            batches: Iterable[pa.RecordBatch | bytes]
+            if self.function.blocks and hasattr(source, "blocks"):
+                batches = cast("BatchReader", source).blocks()
+            else:
+                batches = source.batches()
+            for batch in phased("read", batches):
                 self._cursor.enter(source)
-                self._records += count_lines(batch) if isinstance(batch, bytes) else len(batch)
+                if isinstance(batch, bytes):
+                    self._records += count_lines(batch)
+                else:
+                    self._records += len(batch)
                 yield batch
                 self._cursor.leave()
                 self.task.progress()
         self._leave_input()
 
-    def _task_batches(self) -> Iterator[Any]:
+    def _task_batches(self) -> Iterator[pa.RecordBatch]:
         """Yield all batches. Errors have no position, because the function may have read far ahead."""
         for source in self._input.batches():
             for batch in phased("read", source.batches()):
@@ -385,7 +420,7 @@ class MapRunner:
                 yield batch
         self._leave_input()
 
-    def _steps(self) -> Iterator[Iterator[Any]]:
+    def _steps(self) -> Iterator[Iterator[object]]:
         """Yield the input records in steps, reporting progress after each step."""
         size = 1
         clock = self.task.clock

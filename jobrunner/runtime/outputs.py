@@ -13,10 +13,10 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, TypeAlias, cast
 
 import msgspec
 import pyarrow as pa
@@ -29,7 +29,7 @@ from jobrunner.formats.bad_records import KeptRecordFormat
 from jobrunner.formats.outputs import BadOutput, PartWriter, RowBatch, describe, writing_rows
 from jobrunner.formats.registry import row_output
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
-from jobrunner.formats.values.row_buffer import RowBuffer, as_bad_output
+from jobrunner.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
 from jobrunner.formats.values.rows import capture_rows, capture_table
 from jobrunner.formats.values.spool import Spool, Workspace
 from jobrunner.functions.context import Task
@@ -49,12 +49,12 @@ from jobrunner.spec.column_types import NO_PAIRS, is_row_schema
 from jobrunner.spec.notes import TallyFunction
 from jobrunner.spec.plan_values import OutputPlan
 
-_NOTHING: Any = object()
+_NOTHING = object()
 _SYNCS_MAX = 8  # Finished parts that are synced in the background while the next one is written.
 _NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
-Chunk = Any  # A list of captured rows, an Arrow table, or a Parcel.
+Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | Parcel  # The rows in a list are captured.
 
 
 class NamedRows:
@@ -109,7 +109,8 @@ class NamedRows:
 
     def only_in(self, results: Iterable[Any]) -> Iterator[Any]:
         """From now on, allow this thread to write only while it computes the next item of `results`."""
-        self._barred_thread = thread = threading.get_ident()
+        thread = threading.get_ident()
+        self._barred_thread = thread
 
         def guarded() -> Iterator[Any]:
             self._barred_thread = None
@@ -121,20 +122,24 @@ class NamedRows:
 
         return guarded()
 
-    def _pass_on(self, name: str, *tables: Any) -> None:
+    def _pass_on(self, name: str, *batches: pa.RecordBatch) -> None:
         rows = self._rows[name]
         self._rows[name] = []
         try:
             with _naming(name):
-                for chunk in ([rows] if rows else []) + list(tables):
-                    self._store(name, chunk)
+                if rows:
+                    self._store(name, rows)
+                for batch in batches:
+                    self._store(name, batch)
         except Exception as error:
             self._error = self._error or error
             raise
 
 
-def _naming(name: str) -> Any:
-    return name_function_in_errors("the output" if name == MAIN_OUTPUT else f"named output {name!r}", BadOutput)
+def _naming(name: str) -> AbstractContextManager[None]:
+    if name == MAIN_OUTPUT:
+        return name_function_in_errors("the output", BadOutput)
+    return name_function_in_errors(f"named output {name!r}", BadOutput)
 
 
 class SidePartitions:
@@ -146,15 +151,16 @@ class SidePartitions:
         self._count = self._stage.side_partitions
         self._spool = Spool(_workspace(task))
         self._positions = list[int]()
-        self.named = NamedRows(task, plan.named_outputs if self._stage.side_partitions else (), self._store)
+        names = plan.named_outputs if self._count else ()
+        self.named = NamedRows(task, names, self._store)
 
     def _store(self, name: str, chunk: Chunk) -> None:
-        self._positions.append(self._spool.add(make_rows(encode_keys([_SIDE_KEY]), value_column([(name, chunk)]))))
+        self._positions.append(self._spool.add(_side_row(name, chunk)))
 
-    def partitions(self) -> tuple[list[Iterable[Any]], bool]:
+    def partitions(self) -> tuple[list[Iterable[pa.RecordBatch]], bool]:
         """Return the sorted batches of each side partition, and whether there are any."""
         self.named.flush()
-        partitions: list[Iterable[Any]] = [() for _ in range(self._count)]
+        partitions: list[Iterable[pa.RecordBatch]] = [() for _ in range(self._count)]
         if self._positions:
             tables = map(self._spool.read, self._positions)
             partitions[self._partition % self._count] = chain.from_iterable(table.to_batches() for table in tables)
@@ -174,10 +180,10 @@ class FinalOutputs:
         self._task = task
         self._storage = storage
         self._files = files
-        self._start = start = run.start
+        self._start = run.start
         self._blocks = Path(run.directory, "blocks")
-        self._stage = plan.stage(start.attempt.stage)
-        self._output = plan.output_of(start.attempt)
+        self._stage = plan.stage(run.start.attempt.stage)
+        self._output = plan.output_of(run.start.attempt)
         self._buffers: dict[str, RowBuffer] = {}
         self.named = NamedRows(task, plan.named_outputs, self._add_named)
 
@@ -189,23 +195,23 @@ class FinalOutputs:
         first = next(rest, _NOTHING)
         if first is _NOTHING:
             return self._write_nothing()
-        items = chain((first,), rest)
+        items: Iterator[Any] = chain((first,), rest)
         if type(first) is RowBatch:
-            return self._write_rows(lambda buffer: deque(map(buffer.add_table, (one.batch for one in items)), 0))
+            return self._write_rows(lambda buffer: buffer.add_tables(one.batch for one in items))
         if is_row(first) or (self._expects_rows and not is_pair(first)):
             return self._write_rows(lambda buffer: buffer.add_all(items))
         with self.writing_pairs() as writer:
             writer.write_pairs(items)
         return writer.records
 
-    def write_tables(self, tables: Iterable[Any]) -> int:
+    def write_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
         """Write the results of a batch function, and return the number of their rows."""
         rest = (table for table in tables if len(table) or (table.num_columns and not _has_pairs(table)))
         first = next(rest, None)
         if first is None:
             return self._write_nothing()
 
-        def same_kind() -> Iterator[Any]:
+        def same_kind() -> Iterator[pa.Table | pa.RecordBatch]:
             for table in chain((first,), rest):
                 if _has_pairs(table) != _has_pairs(first):
                     columns = f"the columns {table.schema.names} after one with {first.schema.names}"
@@ -214,9 +220,9 @@ class FinalOutputs:
 
         if _has_pairs(first):
             return self.write(chain.from_iterable(map(table_pairs, same_kind())))
-        return self._write_rows(lambda buffer: deque(map(buffer.add_table, same_kind()), 0))
+        return self._write_rows(lambda buffer: buffer.add_tables(same_kind()))
 
-    def write_columns(self, tables: Iterable[Any]) -> int:
+    def write_columns(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
         """Write the pairs of a `whole_task` function, in columnar form if the format supports it. Count them."""
         with self.writing_pairs() as writer:
             for table in tables:
@@ -250,10 +256,9 @@ class FinalOutputs:
             return self._write_rows(lambda buffer: None)
         with self._writing_part() as (file, _):
             pass
-        if self._output.format.writes_rows() and self._output.format.shares_schema:
-            file.schema = (
-                file.schema or NO_PAIRS
-            )  # If other tasks yield rows, this part is rewritten with their schema.
+        format = self._output.format
+        if format.writes_rows() and format.shares_schema and not file.schema:
+            file.schema = NO_PAIRS  # If other tasks yield rows, this part is rewritten with their schema.
         return 0
 
     def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
@@ -321,10 +326,8 @@ class FinalOutputs:
     def _buffer(self, name: str, schema: str) -> RowBuffer:
         format = self._row_output(name).format
         bytes_max = self._stage.shuffle.buffer_bytes // (2 + len(self._plan.named_outputs))
-        return self._storage.buffer_rows(
-            self._plan, self._start, name,
-            RowBuffer(format, schema, workspace=_workspace(self._task), bytes_max=bytes_max),
-        )  # fmt: skip
+        buffer = RowBuffer(format, schema, workspace=_workspace(self._task), bytes_max=bytes_max)
+        return self._storage.buffer_rows(self._plan, self._start, name, buffer)
 
     def _create(self, name: str, directory: str, extension: str) -> OutputWriter:
         """Create a part. In a job with several outputs, it is in its output's subdirectory."""
@@ -342,7 +345,8 @@ class FinalOutputs:
             for number, (directory, batches) in enumerate(buffer.parts()):
                 file = self._create(name, directory, output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
-                    deque(map(writer.write_batch, batches), 0)
+                    for batch in batches:
+                        writer.write_batch(batch)
                 file.records = writer.records
                 # The first part has the types of all the attempt's parts. Bad records have none to agree on.
                 if number == 0 and name != BAD_RECORDS:
@@ -373,11 +377,11 @@ class _RegroupedOutputs(FinalOutputs):
             for name, buffer in self._buffers.items()
         }
 
-        def next_partition() -> Iterator[Any]:
+        def next_partition() -> Iterator[pa.RecordBatch]:
             for name, writers in regrouped.items():
                 with _naming(name):
                     for parcel in next(writers):  # The number makes the digest depend on the order.
-                        yield make_rows(encode_keys([_SIDE_KEY]), value_column([(name, parcel, next(numbers))]))
+                        yield _side_row(name, parcel, next(numbers))
 
         path = block_path(self._blocks, attempt, token)
         partitions = (next_partition() for _ in range(stage.tasks))
@@ -405,9 +409,14 @@ def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: Ta
         yield FinalOutputs(plan=plan, run=run, task=task, storage=storage, files=files)
 
 
+def _side_row(*value: object) -> pa.RecordBatch:
+    """Return a shuffle row for a side stage. Its value starts with the name of an output and a Chunk."""
+    return make_rows(encode_keys([_SIDE_KEY]), value_column([value]))
+
+
 def _workspace(task: Task) -> Workspace:
     return Workspace(lambda: task.scratch_directory, task.progress)
 
 
-def _has_pairs(table: Any) -> bool:
+def _has_pairs(table: pa.Table | pa.RecordBatch) -> bool:
     return sorted(table.schema.names) == ["key", "value"]

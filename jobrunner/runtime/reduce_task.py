@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any
+
+import pyarrow as pa
 
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.outputs import BadOutput
@@ -45,7 +46,9 @@ from jobrunner.system.files import empty_directory
 def _limits(plan: JobPlan, run: ipc.ExecuteAttempt) -> ShufflePlan:
     """Return the plan of the shuffle that a reduce or merge attempt reads."""
     start = run.start
-    return plan.stage(start.inputs[0].stage if start.kind is TaskKind.MERGE else start.attempt.stage).shuffle
+    if start.kind is TaskKind.MERGE:  # The masters add merge stages, so the plan does not have them.
+        return plan.stage(start.inputs[0].stage).shuffle
+    return plan.stage(start.attempt.stage).shuffle
 
 
 def _write_side_partition(
@@ -157,7 +160,7 @@ class _RowCounter:
     def __init__(self) -> None:
         self.rows = 0
 
-    def watch(self, batches: Iterator[Any]) -> Iterator[Any]:
+    def watch(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:
             self.rows += len(batch)
             yield batch
@@ -223,8 +226,7 @@ def _reduce_to_block(
             else:
                 output.rows = writer.add(reduce_partition(runs, code.reduce, limits, scratch, groups), task.progress)
             side_partitions, has_side_rows = side.partitions()
-            is_empty = writer.empty and not has_side_rows
-            if is_empty:
+            if writer.empty and not has_side_rows:
                 summary = NO_ROWS
             else:
                 summary = writer.finish(tally, fetched.input_digest, side_partitions)
@@ -253,15 +255,17 @@ def _watched(runs: Sequence[Run], task: Task) -> list[Run]:
     return [WatchedRun(run, task.progress) for run in runs]
 
 
-def _write_rows(outputs: FinalOutputs, batches: Iterator[Any]) -> int:
+def _write_rows(outputs: FinalOutputs, batches: Iterator[pa.RecordBatch]) -> int:
     """Write shuffle rows as pairs, in columnar form if the format supports it, and return their number."""
     first = next(filter(len, batches), None)
     if first is None:
         return outputs.write(())
     with outputs.writing_pairs() as writer:
         for rows in chain((first,), batches):
-            if writer.accepts_cells and (cells := plain_cells(rows)) and writer.write_cells(*cells):
-                continue
+            if writer.accepts_cells:
+                cells = plain_cells(rows)
+                if cells and writer.write_cells(*cells):
+                    continue
             columns = plain_columns(rows)
             if columns is None or not writer.write_columns(*columns):
                 writer.write_pairs(pairs_of(rows))
@@ -279,7 +283,7 @@ class WatchedRun:
     def peak(self) -> int:
         return self._run.peak
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._run.batches():
             self._progress()
             yield batch

@@ -122,7 +122,10 @@ class LocalAttempts:
         """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
         source = self._specs[edge.stage]
         done = dict[int, MapDone]()
-        for partition in range(edge.share.first, edge.share.last) if edge.share else range(source.tasks):
+        partitions = range(source.tasks)
+        if edge.share:
+            partitions = range(edge.share.first, edge.share.last)
+        for partition in partitions:
             attempt = AttemptId(reader.job, source.name, partition, 0)
             if attempt not in self._done:
                 verb = "running"
@@ -136,13 +139,17 @@ class LocalAttempts:
 
 def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:
     """Build MapOutputs for local outputs. Tasks that did not run get zeros, which are never read."""
-    rows = [done.get(partition) for partition in range(tasks)]
-    return MapOutputs(
+    outputs = MapOutputs(
         version=0,
         owners=[BlockOwner(SessionId(0), _HERE, "")],
         owner=[0] * tasks,
         attempt=[0] * tasks,
-        token=[row.token if row else Token(0) for row in rows],
-        digest=[row.digest if row else 0 for row in rows],
-        bytes=[row.bytes if row else 0 for row in rows],
+        token=[Token(0)] * tasks,
+        digest=[0] * tasks,
+        bytes=[0] * tasks,
     )
+    for partition, report in done.items():
+        outputs.token[partition] = report.token
+        outputs.digest[partition] = report.digest
+        outputs.bytes[partition] = report.bytes
+    return outputs

@@ -97,16 +97,22 @@ class ProgressMeter:
 
     def watch(self, items: Iterable[Any]) -> Iterator[Any]:
         """Yield and count `items`. The count accumulates over successive calls."""
-        self._passed, self._size, self._step = self.count, 0, repeat(True, 0)
+        self._end_step(self.count)
         return compress(items, chain.from_iterable(self._steps()))
+
+    def _end_step(self, passed: int) -> None:
+        self._passed = passed
+        self._size = 0
+        self._step = repeat(True, 0)
 
     def _steps(self) -> Iterator[Iterable[bool]]:
         size = 1
         while True:
             started = time.monotonic()
-            self._size, self._step = size, repeat(True, size)
+            self._size = size
+            self._step = repeat(True, size)
             yield self._step
-            self._passed, self._size, self._step = self._passed + size, 0, repeat(True, 0)
+            self._end_step(self._passed + size)
             self._progress()
             size = next_step(size, time.monotonic() - started)
 
@@ -117,15 +123,18 @@ class RecordCursor:
     def __init__(self) -> None:
         self._source: RecordReader | None = None
         self._end = 0  # End index of the current step in the source's latest record list.
-        self._step: Iterator[Any] = iter(())
-        self._records: list[Any] = []  # Records of the current step.
+        self._step: Iterator[object] = iter(())
+        self._records: list[object] = []  # Records of the current step.
         self._count = 0
         self._positions: RecordReader | None = None
         self.pinned: RecordCursor | None = None  # A mark that overrides the current record.
 
     def enter(self, source: RecordReader, count: int = 1) -> None:
         """Start a new batch, or a list of `count` records, from `source`."""
-        self._source, self._end, self._step, self._records = source, 0, iter(()), []
+        self._source = source
+        self._end = 0
+        self._step = iter(())
+        self._records = []
         self._count = count
         self._positions = None
 
@@ -133,9 +142,11 @@ class RecordCursor:
         """Clear the current record until the next `enter`."""
         self._source = None
 
-    def step(self, records: list[Any], end: int) -> Iterator[Any]:
+    def step(self, records: list[object], end: int) -> Iterator[object]:
         """Return an iterator over a slice of the record list that ends at index `end`."""
-        self._end, self._step, self._records = end, iter(records), records
+        self._end = end
+        self._step = iter(records)
+        self._records = records
         return self._step
 
     @property
@@ -176,7 +187,7 @@ class RecordCursor:
         return ""
 
 
-def _shown_record(record: Any) -> str:
+def _shown_record(record: object) -> str:
     """Return a prefix of a record for display, using repr() for non-strings."""
     try:
         if isinstance(record, str):
@@ -207,7 +218,9 @@ def next_step(size: int, seconds: float) -> int:
     """Return the next step size, given that `size` items took `seconds`. Slow items are processed one at a time."""
     if seconds < _QUICK_S:
         return min(size * 2, _STEP_MAX)
-    return 1 if seconds > _SLOW_S else size
+    if seconds > _SLOW_S:
+        return 1
+    return size
 
 
 # --- errors ----------------------------------------------------------------------------------------------------------
@@ -271,7 +284,7 @@ def original_error(error: BaseException) -> BaseException:
     return error
 
 
-def blame_record(error: BaseException, record: Any) -> None:
+def blame_record(error: BaseException, record: object) -> None:
     """Make the failure report show `record`, the argument of a function that follows others in its stage."""
     error.__dict__.setdefault(_BLAMED, _shown_record(record))
 

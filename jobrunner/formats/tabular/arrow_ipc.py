@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Literal, cast
+from typing import Any, BinaryIO, Literal
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.encoding import require_magic
@@ -69,7 +69,8 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema")
-        if self.schema is not None and "dictionary<" in str(cast(Any, self.row_schema()).types):
+        schema = self.row_schema()
+        if schema is not None and "dictionary<" in str(schema.types):
             allowed = "its value type, because an Arrow file cannot change a dictionary between batches"
             raise SpecError(f"Arrow: found a schema with a dictionary type, allowed: {allowed}")
 
@@ -78,7 +79,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
             return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
         return self.reading_hint(parts)
 
-    def dataset_format(self, types: list[Any]) -> Any:
+    def dataset_format(self, types: list[Any]) -> str:
         return "ipc"
 
     def reading_hint(self, parts: str) -> str:
@@ -103,22 +104,27 @@ class ArrowReader(ColumnarReader):
         undecoded = {field.name: VARIANT for field in schema if has_variant(field)}
         columns = self._options.select(self.file, names, undecoded)
         source = self._open(is_file, [at for at, name in enumerate(names) if name in (columns or ())])
-        for batch in self._file_batches(source) if is_file else source:
+        batches = self._file_batches(source) if is_file else source
+        for batch in batches:
             batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.
-            batch = batch if columns is None else batch.select(columns)
+            if columns is not None:
+                batch = batch.select(columns)
             yield from (batch.slice(start, rows) for start in range(0, len(batch), rows))
         if not is_file and self._stream.read(1):
             raise self._invalid("more data follows the end of the stream")
 
-    def _open(self, is_file: bool, fields: list[int] | None) -> Any:
+    def _open(self, is_file: bool, fields: list[int] | None) -> pa.RecordBatchFileReader | pa.RecordBatchStreamReader:
         """Return pyarrow's reader for the columns with these indices, or for all if there are none."""
         self._stream.seek(0)
         options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields or None)
-        return (pa.ipc.open_file if is_file else pa.ipc.open_stream)(self._stream, options=options)
+        if is_file:
+            return pa.ipc.open_file(self._stream, options=options)
+        return pa.ipc.open_stream(self._stream, options=options)
 
     def _described_bytes(self) -> int:
         """Return the end of the last batch plus the size of the footer, a FlatBuffer that pyarrow has verified."""
-        self._stream.seek(end := self.file.bytes - len(_FILE_MAGIC) - 4)
+        end = self.file.bytes - len(_FILE_MAGIC) - 4
+        self._stream.seek(end)
         size = int.from_bytes(self._stream.read(4), "little")
         self._stream.seek(end - size)
         footer = self._stream.read(size)
@@ -128,13 +134,16 @@ class ArrowReader(ColumnarReader):
 
         table = number("I", 0)
         vtable = table - number("i", table)
-        if number("H", vtable) <= _BATCHES_SLOT or not (field := number("H", vtable + _BATCHES_SLOT)):
+        if number("H", vtable) <= _BATCHES_SLOT:  # The vtable is too short to have the field.
+            return size
+        field = number("H", vtable + _BATCHES_SLOT)
+        if not field:
             return size
         vector = table + field + number("I", table + field)
         blocks = footer[vector + 4 :][: number("I", vector) * _BLOCK.size]
         return size + int(max(map(sum, _BLOCK.iter_unpack(blocks)), default=0))
 
-    def _file_batches(self, source: Any) -> Iterator[pa.RecordBatch]:
+    def _file_batches(self, source: pa.RecordBatchFileReader) -> Iterator[pa.RecordBatch]:
         for number in range(source.num_record_batches):
             offset = self.file.bytes * number // source.num_record_batches
             if self._range.start <= offset < self._range.end:

@@ -146,7 +146,9 @@ class AvroReader(RecordReader):
         decoder = _Decoder(metadata, self._range, self._options)
         end = self._range.end
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
-        self._offset = file.seek(self._range.file.bytes if first is None else first + _MARKER_BYTES)
+        if first is None:
+            return
+        self._offset = file.seek(first + _MARKER_BYTES)
         while self._offset - _MARKER_BYTES < end and self._offset < self._range.file.bytes:
             count = _read_long(file)
             size = _read_long(file)
@@ -190,10 +192,9 @@ class _Decoder:
         self._url = byte_range.file.url
         self._context = byte_range.context
         self._schema = json.loads(metadata["avro.schema"])
+        fields = []
         if isinstance(self._schema, dict):
             fields = self._schema.get("fields", [])
-        else:
-            fields = []
         variants: set[str] = set()
         undecoded = {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
         self._columns = options.select(byte_range.file, [field["name"] for field in fields], undecoded)
@@ -320,9 +321,8 @@ def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
         ),
     }
     is_old_spark = metadata.get("org.apache.spark.version", b"").startswith(b"2.")
-    if not (
-        is_old_spark or "org.apache.spark.legacyDateTime" in metadata or metadata.get("writer.proleptic") == b"false"
-    ):
+    is_declared_legacy = "org.apache.spark.legacyDateTime" in metadata or metadata.get("writer.proleptic") == b"false"
+    if not (is_old_spark or is_declared_legacy):
         return converters
     zone = (metadata.get("org.apache.spark.timeZone") or metadata.get("writer.time.zone") or b"its time zone").decode()
 
@@ -358,7 +358,7 @@ def _read_long(file: BinaryIO) -> int:
 
 def _encode_long(value: int) -> bytes:
     """Encode an integer that is not negative."""
-    value = value << 1
+    value <<= 1
     data = bytearray()
     while value >= 0x80:
         data.append(value & 0x7F | 0x80)

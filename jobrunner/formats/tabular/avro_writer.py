@@ -24,6 +24,7 @@ _PRIMITIVES = {
     **dict.fromkeys(("binary", "large_binary", "binary_view"), "bytes"),
 }  # fmt: skip
 
+AvroType = str | list[object] | dict[str, object]  # A name, a union or a complex type, as in JSON.
 Convert = Callable[[Any], Any] | None  # Prepares a value that is not None for fastavro. None if that is unnecessary.
 
 
@@ -42,13 +43,15 @@ class AvroRowWriter(RowWriter):
             except NoRows as error:
                 raise BadOutput(f"Avro: {error}") from error
             write = self._open(rows).write
-            for row in map(self._convert, rows) if self._convert else rows:
+            if self._convert:
+                rows = list(map(self._convert, rows))
+            for row in rows:
                 write(row)
 
     def close(self) -> None:
         self._open([]).flush()
 
-    def _open(self, first_rows: list[Any]) -> Any:
+    def _open(self, first_rows: list[dict[str, Any]]) -> Any:
         from fastavro.write import Writer
 
         if self._writer is None:
@@ -57,7 +60,7 @@ class AvroRowWriter(RowWriter):
         return self._writer
 
 
-def avro_schema(fields: list[pa.Field]) -> tuple[Any, Convert]:
+def avro_schema(fields: list[pa.Field]) -> tuple[AvroType, Convert]:
     """Return the Avro schema of rows with these fields, and their conversion. Raises BadOutput."""
     return _Types().record(fields, "")
 
@@ -68,7 +71,7 @@ class _Types:
     def __init__(self) -> None:
         self._numbers = count()  # Records need unique names.
 
-    def record(self, fields: list[pa.Field], path: str) -> tuple[Any, Convert]:
+    def record(self, fields: list[pa.Field], path: str) -> tuple[AvroType, Convert]:
         name = f"Record{next(self._numbers) or ''}"
         converted = []
         converters = dict[str, Any]()
@@ -77,22 +80,31 @@ class _Types:
             if not _NAME.fullmatch(field.name):
                 raise BadOutput(f"field {below!r}: Avro names have only ASCII letters, _ and, after the first, digits")
             kind, convert = self._field(field, below)
-            converted.append({"name": field.name, "type": kind, **({"default": None} if field.nullable else {})})
-            converters |= {field.name: convert} if convert else {}
+            described: dict[str, object] = {"name": field.name, "type": kind}
+            if field.nullable:
+                described["default"] = None
+            converted.append(described)
+            if convert:
+                converters[field.name] = convert
 
         def convert_fields(row: dict[str, Any]) -> dict[str, Any]:
             return row | {name: convert(row[name]) for name, convert in converters.items()}
 
-        return {"type": "record", "name": name, "fields": converted}, convert_fields if converters else None
+        schema: AvroType = {"type": "record", "name": name, "fields": converted}
+        if not converters:
+            return schema, None
+        return schema, convert_fields
 
-    def _field(self, field: pa.Field, path: str) -> tuple[Any, Convert]:
+    def _field(self, field: pa.Field, path: str) -> tuple[AvroType, Convert]:
         """Like the other methods, but the result allows None if the field does."""
         kind, convert = self._type(field.type, path)
         if field.nullable and kind != "null":
             kind = ["null", kind]
-        return kind, convert and (lambda value: None if value is None else convert(value))
+        if convert is None:
+            return kind, None
+        return kind, lambda value: None if value is None else convert(value)
 
-    def _type(self, kind: pa.DataType, path: str) -> tuple[Any, Convert]:
+    def _type(self, kind: pa.DataType, path: str) -> tuple[AvroType, Convert]:
         types = pa.types
         if types.is_struct(kind):
             return self.record(list(kind), path)
@@ -101,19 +113,21 @@ class _Types:
             return {"type": "map", "values": values}, lambda pairs: _dict_of(pairs, convert, path)
         if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
             items, convert = self._field(kind.value_field, path)
-            return {"type": "array", "items": items}, convert and (lambda values: list(map(convert, values)))
+            array: AvroType = {"type": "array", "items": items}
+            if convert is None:
+                return array, None
+            return array, lambda values: list(map(convert, values))
         if types.is_dictionary(kind):
             return self._type(kind.value_type, path)
         if types.is_uint64(kind):
-            return self._type(pa.decimal128(20, 0), path)[0], Decimal
+            return _scalar_type(pa.decimal128(20, 0)), Decimal
         if types.is_float16(kind):
             return "float", float
         if scalar := _scalar_type(kind):
             return scalar, None
-        fix = ""
         if types.is_duration(kind):
-            fix = ": use its total_seconds()"
-        raise BadOutput(f"field {path!r}: Avro has no type for {'a timedelta' if fix else kind}{fix}")
+            raise BadOutput(f"field {path!r}: Avro has no type for a timedelta: use its total_seconds()")
+        raise BadOutput(f"field {path!r}: Avro has no type for {kind}")
 
 
 def _scalar_type(kind: pa.DataType) -> Any:
@@ -130,7 +144,7 @@ def _scalar_type(kind: pa.DataType) -> Any:
     return _PRIMITIVES.get(str(kind))
 
 
-def _dict_of(pairs: list[tuple[str, Any]], convert: Convert, path: str) -> dict[str, Any]:
+def _dict_of(pairs: list[tuple[str, object]], convert: Convert, path: str) -> dict[str, object]:
     if convert:
         result = {key: convert(value) for key, value in pairs}
     else:

@@ -62,7 +62,9 @@ class ColumnFormat(SeekingFormat):
             f"{file.url} holds several files" for file in files if is_blob_name(file.url) and self._has_seam(file)
         ]
         refuse_files(joined, "one file in a pipe, because only the last footer would be read; pass the files by name")
-        allowed = f"complete {self.description}{' with the requested columns' if self.columns else ''}"
+        allowed = f"complete {self.description}"
+        if self.columns:
+            allowed += " with the requested columns"
         refuse_files(list(self._footer_problems(files, context)), allowed)
         return whole
 
@@ -119,7 +121,8 @@ class ColumnarReader(RecordReader):
     """
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat) -> None:
-        self.file, self.url = byte_range.file, byte_range.file.url
+        self.file = byte_range.file
+        self.url = byte_range.file.url
         self._stream = stream
         self._range = byte_range
         self._options = options
@@ -163,9 +166,8 @@ class ColumnarReader(RecordReader):
             return rows_of(batch)
         except NoRows as error:
             name = type(self._options).__name__
-            choices = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
             if error.fields["is_duplicate"]:
-                help = choices
+                help = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
             else:
                 help = self._options.time_help()
             raise self._bad(f"{error}; {help}") from error
@@ -195,19 +197,20 @@ def has_variant(field: pa.Field) -> bool:
     """Return True if a field is or contains a VARIANT, as Arrow's extension type or with the annotation of Spark."""
     metadata = field.metadata or {}
     extension = getattr(field.type, "extension_name", "").encode() or metadata.get(b"ARROW:extension:name", b"")
-    if extension.endswith(b"parquet.variant") or (field.name == "metadata" and metadata.get(b"variant") == b"true"):
+    is_annotated = field.name == "metadata" and metadata.get(b"variant") == b"true"
+    if extension.endswith(b"parquet.variant") or is_annotated:
         return True
     return any(has_variant(field.type.field(at)) for at in range(field.type.num_fields))
 
 
-def stored_numbers(array: pa.Array, dtype: Any) -> Any:
+def stored_numbers(array: pa.Array, dtype: type) -> arrow.Integers:
     """Return the numbers of unsliced dates or timestamps as an int64 numpy array, with 0 for nulls."""
-    numbers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
+    numbers: arrow.Integers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
     if array.null_count:
-        return numbers * arrow.numbers_of(array.is_valid())
+        numbers = numbers * arrow.numbers_of(array.is_valid())
     return numbers
 
 
-def with_numbers(array: pa.Array, numbers: Any, kind: pa.DataType) -> pa.Array:
+def with_numbers(array: pa.Array, numbers: arrow.Integers, kind: pa.DataType) -> pa.Array:
     """Return an array of `numbers` that is null where `array` is."""
     return pa.Array.from_buffers(kind, len(array), [array.buffers()[0], pa.py_buffer(numbers)], array.null_count)

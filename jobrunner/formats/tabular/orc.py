@@ -95,12 +95,14 @@ class OrcReader(ColumnarReader):
             if any(kind.is_variant for kind in column.walk())
         }
         selected = self._options.select(self.file, names, undecoded)
-        columns = range(len(names)) if selected is None else list(map(names.index, dict.fromkeys(selected)))
+        columns = dict(enumerate(footer.columns))
+        if selected is not None:
+            columns = {at: columns[at] for at in map(names.index, selected)}
         for number, stripe in enumerate(footer.stripes):
             if self._range.start <= stripe.offset < self._range.end:
                 self._offset = stripe.offset
                 values = _Values(footer, footer.time_zone(stripe), self._options)
-                yield from self._read_stripe(source, number, {at: footer.columns[at] for at in columns}, values, rows)
+                yield from self._read_stripe(source, number, columns, values, rows)
 
     def _read_stripe(
         self, source: Any, number: int, columns: dict[int, OrcType], values: _Values, rows: int
@@ -114,17 +116,23 @@ class OrcReader(ColumnarReader):
             for at in by_pyorc
         }
         names = [schema.field(at).name for at in by_pyarrow]
-        for batch in source.iter_batches(rows, [number], None if len(names) == len(schema) else names):
+        selection = None if len(names) == len(schema) else names
+        for batch in source.iter_batches(rows, [number], selection):
             if batch.schema.names != names:
                 raise self._bad(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
             stored = dict(zip(by_pyarrow, batch.columns, strict=True))
             restored = []
             for at, kind in columns.items():
                 try:
-                    restored.append(values.restore(stored[at] if at in stored else readers[at].read(len(batch)), kind))
+                    if at in readers:
+                        stored[at] = readers[at].read(len(batch))
+                    restored.append(values.restore(stored[at], kind))
                 except _Refused as error:
                     raise self._bad(f"column {schema.field(at).name}: {error}") from error
-            yield pa.RecordBatch.from_arrays(restored, [schema.field(at).name for at in columns]) if columns else batch
+            if columns:
+                yield pa.RecordBatch.from_arrays(restored, [schema.field(at).name for at in columns])
+            else:
+                yield batch  # It still has the number of rows.
 
 
 class _PyorcColumn:
@@ -154,9 +162,12 @@ class _PyorcColumn:
         dates = SimpleNamespace(from_orc=int, to_orc=None)
         converters: Any = {pyorc.TypeKind.TIMESTAMP: timestamps, pyorc.TypeKind.DATE: dates}
         self._reader: Any = pyorc.Reader(
-            file, column_indices=[column], timezone=self._values.reader_zone(column), struct_repr=pyorc.StructRepr.DICT,
+            file,
+            column_indices=[column],
+            timezone=self._values.reader_zone(column),
+            struct_repr=pyorc.StructRepr.DICT,
             converters=converters,
-        )  # fmt: skip
+        )
         self._stripe = self._reader.read_stripe(stripe)
 
 
@@ -176,11 +187,10 @@ class _Values:
 
     def needs_pyorc(self, column: OrcType) -> bool:
         """Return True if a column has timestamps that may be out of pyarrow's range, or that need the writer's zone."""
-        return any(
-            (self._footer.is_spark and self._is_local) or not kind.bounds or max(map(abs, kind.bounds)) > _ARROW_MS_MAX
-            for kind in column.walk()
-            if kind.kind in _TIMESTAMPS
-        )
+        timestamps = [kind for kind in column.walk() if kind.kind in _TIMESTAMPS]
+        if timestamps and self._footer.is_spark and self._is_local:
+            return True
+        return any(not kind.bounds or max(map(abs, kind.bounds)) > _ARROW_MS_MAX for kind in timestamps)
 
     def reader_zone(self, column: int) -> ZoneInfo:
         """Return the zone in which to read the column with this index."""
@@ -217,19 +227,19 @@ class _Values:
             return pc.ascii_rtrim(array, characters=" ")
         if kind.kind == Kind.LONG and kind.spark_type.startswith(("time", "interval")):
             types = {"timestamp_ntz": pa.timestamp("us"), "time": pa.time64("ns"), "interval": pa.duration("us")}
-            return array.view(types.get(kind.spark_type.replace("(", " ").partition(" ")[0], array.type))
-        if (bits := _INTEGER_BITS.get(kind.kind)) and any((n if n >= 0 else ~n) >> bits - 1 for n in kind.bounds or ()):
+            name, _, _ = kind.spark_type.replace("(", " ").partition(" ")
+            return array.view(types.get(name, array.type))
+        if _overflows(kind):
             raise _Refused(f"has values that do not fit its type, {array.type}: write the file again with a wider one")
         return array
 
     def _nested(self, array: pa.Array, kind: OrcType) -> pa.Array:
         if pa.types.is_map(array.type):
             stored = [array.keys, array.items]
+        elif pa.types.is_list(array.type):
+            stored = [array.values]
         else:
-            if pa.types.is_list(array.type):
-                stored = [array.values]
-            else:
-                stored = list(map(array.field, range(len(kind.children))))
+            stored = list(map(array.field, range(len(kind.children))))
         kinds = kind.children
         if pa.types.is_union(array.type):  # Their statistics include the unused values of other branches.
             kinds = tuple(msgspec.structs.replace(child, bounds=None) for child in kinds)
@@ -256,7 +266,7 @@ class _Values:
             numbers = from_julian(numbers, per_day=DAY_US)
         return with_numbers(array, numbers, pa.timestamp("us", "UTC" if is_instant else None))
 
-    def _check_certain(self, numbers: Any, *, has_zone: bool, is_instant: bool) -> None:
+    def _check_certain(self, numbers: arrow.Integers, *, has_zone: bool, is_instant: bool) -> None:
         if has_zone and not self._zone:
             raise _Refused(f"has timestamps, but the file does not record their time zone; {_UNCERTAIN_HELP}")
         if has_zone and self._is_local and self._footer.is_java and numbers.min() < ZONE_RULES_START_US:
@@ -280,3 +290,11 @@ class _Values:
     def _drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
             raise _Refused(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
+
+
+def _overflows(kind: OrcType) -> bool:
+    """Return True if the statistics of an integer column have values that are too large for its type."""
+    if kind.kind not in _INTEGER_BITS or kind.bounds is None:
+        return False
+    limit = 1 << (_INTEGER_BITS[kind.kind] - 1)
+    return not all(-limit <= bound < limit for bound in kind.bounds)

@@ -28,6 +28,7 @@ _JAVA_WRITER = 0
 _UNKNOWN_CALENDAR = 0
 _JULIAN_CALENDAR = 1
 _POSTSCRIPT_BYTES_MAX = 256
+_FIXED_BYTES = {1: 8, 5: 4}  # By wire type.
 
 
 class Kind(IntEnum):
@@ -75,23 +76,26 @@ class OrcFooter:
         self._file = file
         file.seek(max(0, size - _POSTSCRIPT_BYTES_MAX))
         tail = file.read()
-        postscript = _Message(tail[-1 - tail[-1] : -1])
-        if postscript.get(8000, b"ORC") != b"ORC" or not 0 < postscript.get(1) < size - tail[-1]:
+        postscript_bytes = tail[-1]
+        postscript = _Message(tail[-1 - postscript_bytes : -1])
+        footer_bytes = postscript.get(1)
+        if postscript.get(8000, b"ORC") != b"ORC" or not 0 < footer_bytes < size - postscript_bytes:
             raise ValueError("the footer is missing")
         self._codec = postscript.get(2)
         self._block_bytes = postscript.get(3, 1 << 18)
         if self._codec and self._codec not in _CODECS:
             raise NotImplementedError(f"{_OTHER_CODECS.get(self._codec, 'its')} compression is not supported")
-        footer = self._message(size - 1 - tail[-1] - postscript.get(1), postscript.get(1))
+        footer = self._message(size - 1 - postscript_bytes - footer_bytes, footer_bytes)
         if footer.get(10):
             raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
         self.stripes = [Stripe(one.get(1), one.get(1) + one.get(2) + one.get(3), one.get(4)) for one in footer.each(3)]
         data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
-        self.described_bytes = data_end + postscript.get(5) + postscript.get(1) + tail[-1] + 1
+        self.described_bytes = data_end + postscript.get(5) + footer_bytes + postscript_bytes + 1
         self.columns = _type(0, footer.each(4), footer.each(7)).children
         self.is_java = footer.get(9) == _JAVA_WRITER
         self.is_spark = any(item.get(1) == b"org.apache.spark.version" for item in footer.each(5))
-        self.is_julian = footer.get(11) == _JULIAN_CALENDAR or (footer.get(11) == _UNKNOWN_CALENDAR and self.is_java)
+        calendar = footer.get(11)
+        self.is_julian = calendar == _JULIAN_CALENDAR or (calendar == _UNKNOWN_CALENDAR and self.is_java)
 
     def time_zone(self, stripe: Stripe) -> str:
         """Return the time zone of a stripe's writer, or "" if it is not recorded."""
@@ -100,36 +104,50 @@ class OrcFooter:
     def _message(self, offset: int, size: int) -> "_Message":
         self._file.seek(offset)
         data = self._file.read(size)
-        chunks = []
-        at = 0
         if not self._codec:
             return _Message(data)
+        chunks = []
+        at = 0
         while at < len(data):
             length, is_stored = divmod(int.from_bytes(data[at : at + 3], "little"), 2)
             chunk = data[at + 3 : at + 3 + length]
-            at = at + 3 + length
+            at += 3 + length
             try:
-                chunks.append(chunk if is_stored else _CODECS[self._codec](chunk, self._block_bytes))
+                if not is_stored:
+                    chunk = _CODECS[self._codec](chunk, self._block_bytes)
             except (zlib.error, compression.BadCompression) as error:
                 raise ValueError("a footer cannot be decompressed") from error
+            chunks.append(chunk)
         return _Message(b"".join(chunks))
 
 
 def _type(number: int, types: "list[_Message]", statistics: "list[_Message]") -> OrcType:
     message = types[number]
-    bounds = None
-    children = [child for some in message.fields[2] for child in ([some] if type(some) is int else _varints(some))]
+    children: list[int] = []
+    for some in message.fields[2]:
+        if type(some) is int:
+            children.append(some)
+        else:  # A packed list.
+            children += _varints(some)
     if any(child <= number for child in children):
         raise ValueError("a type contains itself")
-    for field, low, high in ((2, 1, 2), (9, 3, 4)) if number < len(statistics) else ():  # Integers, timestamps.
-        for found in statistics[number].each(field):
-            if low in found.fields and high in found.fields:
-                bounds = _signed(found.get(low)), _signed(found.get(high))
+    bounds = None
+    if number < len(statistics):
+        bounds = _bounds(statistics[number])
     attributes = {pair.get(1): pair.get(2, b"") for pair in message.each(7)}
     spark_type = attributes.get(b"spark.sql.catalyst.type", b"").decode()
     is_variant = spark_type == "variant" or attributes.get(b"iceberg.struct-type") == b"VARIANT"
     inner = tuple(_type(child, types, statistics) for child in children)
     return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant)
+
+
+def _bounds(statistics: "_Message") -> tuple[int, int] | None:
+    bounds = None
+    for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Integers, timestamps.
+        for found in statistics.each(field):
+            if low in found.fields and high in found.fields:
+                bounds = _signed(found.get(low)), _signed(found.get(high))
+    return bounds
 
 
 class _Message:
@@ -145,7 +163,10 @@ class _Message:
                 value, at = _varint(data, at)
                 self.fields[number].append(value)
                 continue
-            size, at = _varint(data, at) if wire_type == 2 else ({1: 8, 5: 4}.get(wire_type, len(data)), at)
+            if wire_type == 2:
+                size, at = _varint(data, at)
+            else:
+                size = _FIXED_BYTES.get(wire_type, len(data))  # An unknown wire type fails below.
             if at + size > len(data):
                 raise ValueError("the footer is missing or corrupt")
             self.fields[number].append(data[at : at + size])
@@ -160,11 +181,12 @@ class _Message:
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
     """Return the integer at an offset, and the offset after it."""
-    value = shift = 0
+    value = 0
+    shift = 0
     while data[at] & 0x80:
-        value = value | (data[at] & 0x7F) << shift
-        shift = shift + 7
-        at = at + 1
+        value |= (data[at] & 0x7F) << shift
+        shift += 7
+        at += 1
     return value | data[at] << shift, at + 1
 
 

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, Literal
 
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
-from jobrunner.formats.lazy import pa, pq
+from jobrunner.formats.lazy import arrow, pa, pq
 from jobrunner.formats.outputs import (
     BadOutput,
     RecordWriter,
@@ -61,7 +61,8 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return read_table_rows(part, lambda file: pq.ParquetFile(file).iter_batches())
 
     def row_reading_hint(self, parts: str) -> str:
-        polars = f"polars.read_parquet('{parts}'{', hive_partitioning=True' if self.partition_by else ''})"
+        options = ", hive_partitioning=True" if self.partition_by else ""
+        polars = f"polars.read_parquet('{parts}'{options})"
         return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
@@ -73,7 +74,7 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema")
 
-    def dataset_format(self, types: list[Any]) -> Any:
+    def dataset_format(self, types: list[Any]) -> str:
         return "parquet"
 
     def reading_hint(self, parts: str) -> str:
@@ -100,7 +101,7 @@ class ParquetRowWriter(TableRowWriter):
         super().write_batch(batch)
 
 
-def _filled(column: Any) -> Any:
+def _filled(column: pa.Array) -> pa.Array:
     """Replace the structs without fields in an array by nulls."""
     kind = column.type
     if pa.types.is_struct(kind) and not kind.num_fields:
@@ -114,7 +115,7 @@ def _filled(column: Any) -> Any:
     return column
 
 
-def _open_writer(stream: BinaryIO, schema: pa.Schema) -> Any:
+def _open_writer(stream: BinaryIO, schema: pa.Schema) -> pq.ParquetWriter:
     for field in schema:
         if _has_duration(field.type):  # Other programs would read integers without a unit.
             raise BadOutput(f"field {field.name!r}: Parquet has no type for a timedelta: use its total_seconds()")
@@ -124,7 +125,7 @@ def _open_writer(stream: BinaryIO, schema: pa.Schema) -> Any:
         raise BadOutput(f"Parquet has no type for columns of {', '.join(map(str, schema.types))}: {error}") from error
 
 
-def _has_duration(kind: Any) -> bool:
+def _has_duration(kind: pa.DataType) -> bool:
     return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
 
 
@@ -148,34 +149,36 @@ class ParquetReader(ColumnarReader):
                 except UncertainTime as error:
                     raise self._bad(str(error)) from error
 
-    def _check_int96(self, file: Any, source: Any, number: int) -> None:
+    def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
+        if self._drops:
+            return
         leaves = (source.schema.column(leaf) for leaf in range(len(source.schema)))
         names = [leaf.path for leaf in leaves if leaf.physical_type == "INT96" and self._wants(leaf.path)]
-        for name in [] if self._drops else names:
+        for name in names:
             exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
             coarse = source.read_row_group(number, [name], use_threads=False)
-            for fine, micros in zip(_numbers(exact), _numbers(coarse), strict=True):
-                if (fine != micros * 1_000).any():  # Both overflow in the same way.
-                    help = self._options.time_help()
-                    raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {help}")
+            if (_numbers(exact) != _numbers(coarse) * 1_000).any():  # Both overflow in the same way.
+                help = self._options.time_help()
+                raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {help}")
 
     def _wants(self, path: str) -> bool:
         return not self._options.columns or path.partition(".")[0] in self._options.columns
 
 
-def _numbers(table: Any) -> Iterator[Any]:
-    """Yield the leaf values of a table's only column as an int64 array."""
+def _numbers(table: pa.Table) -> arrow.Integers:
+    """Return the leaf values of a table's only column as an int64 array."""
     column = table.column(0).combine_chunks()
     while pa.types.is_nested(column.type):
         if pa.types.is_struct(column.type):
             column = column.flatten()[0]
         else:
             column = column.flatten()
-    yield column.drop_null().view(pa.int64()).to_numpy()
+    numbers: arrow.Integers = column.drop_null().view(pa.int64()).to_numpy()
+    return numbers
 
 
-def _first_byte(group: Any) -> int:
+def _first_byte(group: pq.RowGroupMetaData) -> int:
     """Return the file offset of a row group's first page."""
     offsets = []
     for number in range(group.num_columns):
@@ -186,7 +189,7 @@ def _first_byte(group: Any) -> int:
     return min(offsets, default=0)
 
 
-def _data_end(metadata: Any) -> int:
+def _data_end(metadata: pq.FileMetaData) -> int:
     """Return the file offset after the last row group. Page indexes and Bloom filters may follow it."""
     if not metadata.num_row_groups:
         return 0

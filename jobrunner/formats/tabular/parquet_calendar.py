@@ -9,9 +9,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from typing import Any
 
-from jobrunner.formats.lazy import np, pa
+from jobrunner.formats.lazy import np, pa, pq
 from jobrunner.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.tabular.columnar import stored_numbers, with_numbers
 
@@ -26,7 +25,7 @@ class UncertainTime(ValueError):
 class ParquetCalendar:
     """The conversion of the batches of a `pyarrow.parquet.ParquetFile` to the dates that its writer was given."""
 
-    def __init__(self, source: Any) -> None:
+    def __init__(self, source: pq.ParquetFile) -> None:
         metadata = source.metadata.metadata or {}
         self._zone = metadata.get(b"org.apache.spark.timeZone", b"its time zone").decode(errors="replace")
         self._paths: set[_Path] = set()  # The values to convert, and the fields that contain them.
@@ -74,10 +73,9 @@ def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:
     is_spark_2 = version.startswith(b"2.")
     if not version and b"org.apache.spark.sql.parquet.row.metadata" in metadata:  # Spark before 2.4.1 records none.
         is_spark_2 = bool(re.match(r"parquet-mr version 1\.(\d|10)\.", created_by))
+    types = set()
     if metadata.get(b"writer.date.proleptic") == b"false":
-        types = {"DATE"}
-    else:
-        types = set()
+        types.add("DATE")
     if is_spark_2 or b"org.apache.spark.legacyDateTime" in metadata:
         types |= {"DATE", "TIMESTAMP"}
     if is_spark_2 or version.startswith(b"3.0.") or b"org.apache.spark.legacyINT96" in metadata:
@@ -85,7 +83,7 @@ def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:
     return types
 
 
-def _stored_type(leaf: Any) -> str:
+def _stored_type(leaf: pq.ColumnSchema) -> str:
     if leaf.physical_type == "INT96":
         return "INT96"
     logical = leaf.logical_type
@@ -100,4 +98,7 @@ def _leaf_paths(fields: list[pa.Field], path: _Path = ()) -> Iterator[_Path]:
     for field in fields:
         kind = getattr(field.type, "storage_type", field.type)
         children = list(map(kind.field, range(kind.num_fields)))
-        yield from _leaf_paths(children, (*path, field.name)) if children else [(*path, field.name)]
+        if children:
+            yield from _leaf_paths(children, (*path, field.name))
+        else:
+            yield (*path, field.name)

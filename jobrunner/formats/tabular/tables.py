@@ -54,14 +54,14 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
             return row_values.decode_arrow_schema(self.schema["arrow"])
         return self.schema
 
-    def described_schema(self) -> Any:
+    def described_schema(self) -> object:
         """Return `schema` as a JSON value."""
         if self.schema is None or _is_serialized(self.schema):
             return self.schema
         return {"arrow": row_values.encode_arrow_schema(self.schema)}
 
 
-def _is_serialized(schema: Any) -> bool:
+def _is_serialized(schema: object) -> bool:
     return type(schema) is dict and list(schema) == ["arrow"] and type(schema["arrow"]) is str
 
 
@@ -89,7 +89,10 @@ def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dic
                     rows = rows_of(batch.slice(start, _READ_ROWS))
                 except NoRows as error:
                     raise part.unreadable(f"{error}; read it with arrow()") from error
-                yield from map(restore, rows) if restore else rows
+                if restore is None:
+                    yield from rows
+                else:
+                    yield from map(restore, rows)
 
 
 def open_pairs(stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> RecordWriter:

@@ -63,7 +63,7 @@ def batches_of(records: Sequence[Any]) -> Iterator[pa.RecordBatch]:
     raise NoColumns(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
 
 
-def _batches_of_columns(columns: Mapping[str, Sequence[Any]], rows: int) -> Iterator[pa.RecordBatch]:
+def _batches_of_columns(columns: Mapping[str, Sequence[object]], rows: int) -> Iterator[pa.RecordBatch]:
     """Yield non-empty record batches, in order, from columns of `rows` values each. Raises NoColumns."""
     if not columns and rows:
         yield pa.RecordBatch.from_struct_array(struct_of({}, rows))
@@ -90,7 +90,7 @@ def _batches_of_columns(columns: Mapping[str, Sequence[Any]], rows: int) -> Iter
         yield pa.RecordBatch.from_arrays(arrays, names=list(columns))
 
 
-def _columns_of_dicts(records: Sequence[dict[str, Any]]) -> dict[str, Sequence[Any]]:
+def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequence[object]]:
     names = list(records[0]) if records else []
     if names and set(map(len, records)) == {len(names)}:
         try:

@@ -20,10 +20,12 @@ from jobrunner.ids import RecordPosition
 
 ITEMS_URL = "<items>"  # Stands for the items wherever an input's URL is required.
 
-_LIST_ITEMS, _LIST_BYTES = 4_096, 1 << 20  # A list grows until it reaches one of these sizes.
+# A list grows until it reaches one of these sizes.
+_LIST_ITEMS = 4_096
+_LIST_BYTES = 1 << 20
 
 
-def check_items(items: object) -> Sequence[Any]:
+def check_items(items: object) -> Sequence[object]:
     """Return the items as a sequence, consuming an iterator. Raises SpecError if iteration would not give items."""
     kind = type(items).__name__
     if isinstance(items, str | bytes | bytearray) or not isinstance(items, Iterable):
@@ -32,9 +34,9 @@ def check_items(items: object) -> Sequence[Any]:
         fix = "pass its keys(), values() or items()"
     elif hasattr(type(items), "columns") and not isinstance(items, tuple):  # Tables iterate over their columns.
         fix = "pass its rows, as from to_pylist(), to_dicts() or to_dict('records')"
+    elif isinstance(items, list | tuple | range):
+        return items
     else:
-        if isinstance(items, list | tuple | range):
-            return items
         return list(items)
     raise SpecError(f"items: found a value of type {kind}, allowed: a list or another iterable of records; {fix}")
 
@@ -42,14 +44,14 @@ def check_items(items: object) -> Sequence[Any]:
 class Items(InputFormat):
     """An input whose records are the given values. It ignores its URL. Raises SpecError."""
 
-    def __init__(self, items: Iterable[Any], shared: Iterable[Any] = ()) -> None:
+    def __init__(self, items: Iterable[object], shared: Iterable[object] = ()) -> None:
         self.items = check_items(items)
         self._shared = list(shared)  # Append-only, so that earlier splits stay valid.
 
     def __repr__(self) -> str:
         return "items"
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         return Items, ((), self._shared)  # Tasks get the items through their splits.
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
@@ -65,7 +67,8 @@ class Items(InputFormat):
                 pickled = self._pickle(at, some)
                 data += pickled
                 at += len(some)
-                size = min(2 * size, _LIST_ITEMS, max(1, len(some) * _LIST_BYTES // len(pickled)))
+                fitting_items = max(1, len(some) * _LIST_BYTES // len(pickled))
+                size = min(2 * size, _LIST_ITEMS, fitting_items)
                 if at == end or len(data) >= context.split_bytes:
                     yield InputSplit(f"items[{first}:{at}]", bytes(data))
                     first = at
@@ -74,29 +77,30 @@ class Items(InputFormat):
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         return _ItemReader(split.data, self._shared)
 
-    def _pickle(self, first: int, items: list[Any]) -> bytes:
+    def _pickle(self, first: int, items: list[object]) -> bytes:
         file = io.BytesIO()
         try:
             _Pickler(file, self._shared).dump((first, items))
         except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
-            for number, item in enumerate(items if len(items) > 1 else (), first):
-                self._pickle(number, [item])
+            if len(items) > 1:  # Name the item that fails.
+                for number, item in enumerate(items, first):
+                    self._pickle(number, [item])
             reason = " ".join(f"{type(error).__name__}: {error}".split())
             raise SpecError(f"items[{first}] cannot be sent to workers: {reason}") from error
         return file.getvalue()
 
 
-def _shared_object(index: int) -> Any:
+def _shared_object(index: int) -> object:
     raise NotImplementedError  # Only a name in pickles, which _Unpickler resolves.
 
 
 class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO, shared: list[Any]) -> None:
+    def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
         super().__init__(file, 5)
         self._shared = shared
         self._indices = {id(value): index for index, value in enumerate(shared)}
 
-    def reducer_override(self, value: Any) -> Any:
+    def reducer_override(self, value: object) -> Any:
         if not isinstance(value, type | FunctionType | ModuleType) or value is _shared_object:
             return NotImplemented
         if id(value) not in self._indices:
@@ -106,19 +110,18 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, file: io.BytesIO, shared: list[Any]) -> None:
+    def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
         super().__init__(file)
         self._shared = shared
 
     def find_class(self, module: str, name: str) -> Any:
-        is_shared = (module, name) == (__name__, _shared_object.__name__)
-        if is_shared:
+        if module == __name__ and name == _shared_object.__name__:
             return self._shared.__getitem__
         return super().find_class(module, name)
 
 
 class _ItemReader(RecordReader):
-    def __init__(self, data: bytes, shared: list[Any]) -> None:
+    def __init__(self, data: bytes, shared: list[object]) -> None:
         self._data = data
         self._shared = shared
         self._first = 0
@@ -132,7 +135,7 @@ class _ItemReader(RecordReader):
     def batches(self) -> "Iterator[pa.RecordBatch]":
         """Convert all items at once, because the first lists are too short for useful batches."""
         lists = [(self._first, items) for items in self]
-        self._first = lists[0][0]
+        self._first, _ = lists[0]
         for batch in value_batches.batches_of([item for _, items in lists for item in items]):
             yield batch
             self._first += len(batch)

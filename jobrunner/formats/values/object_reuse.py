@@ -38,32 +38,33 @@ class RefilledList(TaskError):
 
 def check_lists(pairs: list[Any], kinds: set[type]) -> None:
     """Raise RefilledList if the same list occurs as several pairs. `kinds` has the types of the pairs."""
-    if list in kinds:
-        lists = [id(pair) for pair in pairs if type(pair) is list]
-    else:
-        lists = []
+    if list not in kinds:
+        return
+    lists = [id(pair) for pair in pairs if type(pair) is list]
     if len(set(lists)) < len(lists):
         raise RefilledList(
             "the same list was yielded as several pairs, so earlier contents were lost: yield a tuple, or a new list"
         )
 
 
-def describe_non_pair(item: Any) -> str:
+def describe_non_pair(item: object) -> str:
     """Return the error message for an item that is not a pair."""
     shown = f"{item!r:.200} of type {type(item).__name__}"
     if is_row(item):
         fix = "only the last function of a job may yield rows, and then it must not yield pairs too"
         return f"expected (key, value) pairs, got the row {shown}: {fix}"
-    if convert := next((name for name in ("_asdict", "to_dict") if hasattr(item, name)), None):
-        return f"expected (key, value) pairs or rows, got {' '.join(shown.split())}: for a row, yield its .{convert}()"
+    for method in ("_asdict", "to_dict"):
+        if hasattr(item, method):
+            one_line = " ".join(shown.split())
+            return f"expected (key, value) pairs or rows, got {one_line}: for a row, yield its .{method}()"
     return f"expected (key, value) pairs, got {shown}: write `yield key, value` (a key alone is for reduce=Count())"
 
 
-def is_pair(item: Any) -> bool:
+def is_pair(item: object) -> bool:
     return isinstance(item, tuple | list) and len(item) == 2
 
 
-def is_row(item: Any) -> bool:
+def is_row(item: object) -> bool:
     """Return True for a dict or another mapping, an instance of a dataclass, or a pydantic model."""
     kind = type(item)
     return isinstance(item, Mapping) or hasattr(kind, "__dataclass_fields__") or hasattr(kind, "model_dump")
@@ -74,7 +75,7 @@ def is_immutable_pair(pair: Any) -> bool:
     return is_pair(pair) and is_immutable(pair[1])
 
 
-def is_immutable(value: Any) -> bool:
+def is_immutable(value: object) -> bool:
     """Return True if a value is immutable. Tuples are checked recursively."""
     if type(value) is tuple:
         return IMMUTABLE.issuperset(map(type, value)) or all(map(is_immutable, value))
@@ -106,12 +107,12 @@ def copy_pair_if_mutable(pair: Any) -> Any:
     return copy_if_mutable(pair)
 
 
-def is_large(item: Any) -> bool:
+def is_large(item: object) -> bool:
     """Return True if an item, or a pair's key or value, is so large that a chunk of them would take many megabytes."""
     return item_bytes(item) > _LARGE_BYTES
 
 
-def item_bytes(item: Any) -> int:
+def item_bytes(item: object) -> int:
     """Estimate the memory of an item, or of the larger part of a pair."""
     if type(item) is tuple and len(item) == 2:
         return max(map(_size, item))
@@ -122,5 +123,8 @@ def _size(value: Any) -> int:
     """Return the size of a value in bytes. That of a tuple, or of a short list or dict, is the size of its items."""
     kind = type(value)
     if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_ITEMS):
-        return sum(map(getsizeof, (*value, *value.values()) if kind is dict else value))
+        size = sum(map(getsizeof, value))
+        if kind is dict:
+            size += sum(map(getsizeof, value.values()))
+        return size
     return getsizeof(value)

@@ -18,13 +18,13 @@ from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import NoPythonValue, number_column, numbers_of, python_values
+from jobrunner.encoding.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
 from jobrunner.encoding.checksum import crc32
 from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.outputs import BadOutput, OutputFormat
@@ -76,23 +76,21 @@ class RowBuffer:
         self._format = format
         self._bytes_max = bytes_max
         self._directory_names = list(format.partitioning())
-        # The fields among them.
-        if format.derives_partitions:
-            self._partition_by = []
-        else:
+        self._partition_by: list[str] = []  # The directory names that are fields of the rows.
+        if not format.derives_partitions:
             self._partition_by = self._directory_names
         self._unseen = set(self._partition_by)
         self._texts = format.row_texts()
         self._declared = format.row_schema()
-        if self._declared is None:
-            self._target = None
-        else:
+        self._target: pa.StructType | None = None  # The declared schema as a type.
+        self._types: ColumnType = {}
+        if self._declared is not None:
             self._target = pa.struct(list(self._declared))
-        self._types: ColumnType = json.loads(schema) if is_row_schema(schema) else {}
-        if self._target is not None:
             self._types = row_values.row_type(self._target)
-        self._last_type: Any = None
-        self._held: list[Any] = []
+        elif is_row_schema(schema):
+            self._types = json.loads(schema)
+        self._last_type: pa.StructType | None = None
+        self._held: list[pa.StructArray] = []
         self._held_bytes = 0
         self._spool = Spool(workspace)
         self._progress = workspace.progress
@@ -100,7 +98,7 @@ class RowBuffer:
         self._counts = Counter[str]()  # The number of rows, by partition directory.
         self._bytes = 0  # Of all rows.
 
-    def add_all(self, rows: Iterable[Any]) -> None:
+    def add_all(self, rows: Iterable[object]) -> None:
         """Add rows as user code yields them."""
         source = iter(rows)
         while True:
@@ -126,25 +124,41 @@ class RowBuffer:
             size = self._hold(column)
         if self.copies is not None:
             self.copies += rows
-        self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), len(rows) * _CHUNK_BYTES // (size + 1)))
+        fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
+        self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
 
-    def add_table(self, table: Any) -> None:
-        """Add a pa.Table or pa.RecordBatch. An empty one still contributes its columns."""
+    def add_table(self, table: pa.Table | pa.RecordBatch) -> None:
+        """Add a table or a record batch. An empty one still contributes its columns."""
         self._unseen -= set(table.schema.names)
         with as_bad_output():
             for column in row_values.capture_table(table):
                 if self._texts is None:
-                    self._hold(column if self._target is None else row_values.conform(column, self._target))
-                    if self.copies is not None:
-                        self.copies += column.to_pylist()
+                    self._add_column(column)
                 elif not len(column) and self._format.shares_schema:
-                    names = [name for name in table.schema.names if name not in self._types]
-                    kinds = {name: "null" if name in self._partition_by else "str" for name in names}
-                    self._types = row_values.widened(self._types, kinds)
+                    self._add_text_fields(table.schema.names)
                 else:
                     batch = pa.RecordBatch.from_struct_array(column)
                     for start in range(0, len(batch), _CHUNK_ROWS_MAX):
                         self.add_rows(rows_of(batch.slice(start, _CHUNK_ROWS_MAX)))
+
+    def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
+        for table in tables:
+            self.add_table(table)
+
+    def _add_column(self, column: pa.StructArray) -> None:
+        if self._target is None:
+            self._hold(column)
+        else:
+            self._hold(row_values.conform(column, self._target))
+        if self.copies is not None:
+            self.copies += column.to_pylist()
+
+    def _add_text_fields(self, names: list[str]) -> None:
+        """Add the columns of an empty table to the header of a text format."""
+        kinds = {name: "str" for name in names if name not in self._types}
+        for name in kinds.keys() & self._partition_by:
+            kinds[name] = "null"
+        self._types = row_values.widened(self._types, kinds)
 
     def add_parcel(self, parcel: Parcel) -> None:
         """Add rows from the `regrouped` of another buffer with the same format."""
@@ -156,7 +170,7 @@ class RowBuffer:
             for batch in decode_table(data).to_batches():
                 self._hold(pa.concat_arrays([batch.to_struct_array()]))  # A copy, whose size counts `data` only once.
 
-    def _hold(self, column: Any) -> int:
+    def _hold(self, column: pa.StructArray) -> int:
         """Widen the types for a struct array, store it, and return its size in bytes."""
         if self._last_type is None or column.type != self._last_type:
             self._types = row_values.widened(self._types, row_values.row_type(column.type))
@@ -164,12 +178,13 @@ class RowBuffer:
             self._check_partition_types()
         return self._store(column)
 
-    def _store(self, column: Any) -> int:
+    def _store(self, column: pa.StructArray) -> int:
         """Store a struct array that the types allow, and return its size in bytes."""
         size: int = column.get_total_buffer_size()
         self.records += len(column)
         self._bytes += size
-        self._held += [column] if len(column) else []
+        if len(column):
+            self._held.append(column)
         self._held_bytes += size + _ARRAY_BYTES * column.type.num_fields
         if self._held_bytes >= self._bytes_max:
             for directory, batch in self._take_held():
@@ -197,20 +212,26 @@ class RowBuffer:
             return ""
         return self._texts.encoded_types()
 
-    def file_schema(self) -> Any:
-        """Return the pa.Schema of the part files."""
-        whole = pa.schema(list(self._struct_type())) if self._declared is None else self._declared
-        omitted = () if self._format.keeps_partition_columns else self._partition_by
-        return pa.schema([field for field in whole if field.name not in omitted], whole.metadata)
+    def file_schema(self) -> pa.Schema:
+        """Return the schema of the part files."""
+        whole = self._declared
+        if whole is None:
+            whole = pa.schema(list(self._struct_type()))
+        if self._format.keeps_partition_columns:
+            return whole
+        return pa.schema([field for field in whole if field.name not in self._partition_by], whole.metadata)
 
-    def parts(self) -> Iterator[tuple[str, Iterator[Any]]]:
+    def parts(self) -> Iterator[tuple[str, Iterator[pa.RecordBatch]]]:
         """Yield the directory of each part, such as "day=1/" or "", and its record batches, which have `file_schema`.
 
         An output without partitions has one part even if it has no rows.
         """
         last = self._finish()
         schema = self.file_schema()
-        for directory in sorted(self._counts) if self._directory_names else [""]:
+        directories = [""]
+        if self._directory_names:
+            directories = sorted(self._counts)
+        for directory in directories:
             yield directory, self._batches(self._pieces(directory, last), schema, self._bytes_max // 2)
 
     def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[Parcel]]:
@@ -224,20 +245,21 @@ class RowBuffer:
         directories: list[list[str]] = [[] for _ in range(tasks)]
         for directory, count in sorted(self._counts.items()):
             writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
-            first = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32) * tasks >> 32
+            hashed = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32)
+            first = (hashed * tasks) >> 32
             directories[(first + task % writers) % tasks].append(directory)
         for some in directories:
             pieces = chain.from_iterable(self._pieces(directory, last) for directory in some)
             yield self._parcels(self._batches(pieces, schema, _PARCEL_BYTES))
 
-    def _parcels(self, batches: Iterator[Any]) -> Iterator[Parcel]:
+    def _parcels(self, batches: Iterator[pa.RecordBatch]) -> Iterator[Parcel]:
         types = self.types
         for batch in batches:
             rows = max(1, 2 * _PARCEL_BYTES * len(batch) // pa.ipc.get_record_batch_size(batch))
             for start in range(0, len(batch), rows):
                 yield types, encode_table(batch.slice(start, rows)).to_pybytes()
 
-    def _finish(self) -> dict[str, Any]:
+    def _finish(self) -> dict[str, pa.RecordBatch]:
         """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
         if self.records and self._unseen:
             raise BadOutput(
@@ -247,11 +269,12 @@ class RowBuffer:
         if reason := describe_hidden_field(self._partition_by, fields):
             raise BadOutput(reason)
         if self.records and not len(self.file_schema()):
-            raise BadOutput(f"the rows have no fields{' besides partition_by' if self._partition_by else ''}")
+            besides = " besides partition_by" if self._partition_by else ""
+            raise BadOutput(f"the rows have no fields{besides}")
         with as_bad_output():
             return dict(self._take_held())
 
-    def _struct_type(self) -> Any:
+    def _struct_type(self) -> pa.StructType:
         if self._target is None:
             return row_values.arrow_type(self._types)
         return self._target
@@ -260,7 +283,7 @@ class RowBuffer:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises NoColumn."""
         return row_values.conform(column, target)
 
-    def _pieces(self, directory: str, last: dict[str, Any]) -> Iterator[Any]:
+    def _pieces(self, directory: str, last: dict[str, pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
         whole = None
         if directory in self._spooled:
@@ -273,13 +296,8 @@ class RowBuffer:
         if directory in last:
             yield last.pop(directory)
 
-    def _batches(self, pieces: Iterator[Any], schema: Any, bytes_min: int) -> Iterator[Any]:
+    def _batches(self, pieces: Iterator[pa.RecordBatch], schema: pa.Schema, bytes_min: int) -> Iterator[pa.RecordBatch]:
         """Join small batches, since each becomes a row group or a parcel, and keep the columns of `schema`."""
-
-        def joined(batches: list[Any]) -> Any:
-            columns = [[batch.column(name) for batch in batches] for name in schema.names]
-            arrays = [pa.concat_arrays(some) if len(some) > 1 else some[0] for some in columns]
-            return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
         held = []
         size = 0
@@ -288,62 +306,83 @@ class RowBuffer:
             held.append(piece)
             size += pa.ipc.get_record_batch_size(piece) + _ARRAY_BYTES * piece.num_columns
             if size >= bytes_min:
-                yield joined(held)
+                yield _joined(held, schema)
                 held = []
                 size = 0
         if held:
-            yield joined(held)
+            yield _joined(held, schema)
 
-    def _take_held(self) -> Iterator[tuple[str, Any]]:
+    def _take_held(self) -> Iterator[tuple[str, pa.RecordBatch]]:
         """Yield the held rows as one record batch for each partition directory, and forget them."""
-        whole = self._struct_type()
-        held = self._held
-        self._held = []
         self._held_bytes = 0
-        if not held:
+        if not self._held:
             return
-        batch = pa.RecordBatch.from_struct_array(
-            pa.concat_arrays([one if one.type == whole else self._conform(one, whole) for one in held])
-        )
-        del held
+        batch = self._take_batch()
         if not self._directory_names:
             self._counts[""] += len(batch)
             yield "", batch
             return
-        names = batch.schema.names
-        keys = [batch.column(name) if name in names else pa.nulls(len(batch)) for name in self._partition_by]
-        if self._format.derives_partitions:
-            keys = self._format.derive_partitions(batch)
+        keys = self._partition_keys(batch)
         order, starts = _group(keys)
-        values = zip(*(python_values(key.take(number_column(order[starts]))) for key in keys), strict=True)
+        first_rows = number_column(order[starts])
+        partitions = zip(*(python_values(key.take(first_rows)) for key in keys), strict=True)
         batch = batch.take(number_column(order))
-        bounds = [*starts.tolist(), len(order)]
-        for row, start, end in zip(values, bounds, bounds[1:], strict=False):
-            try:
-                directory = "".join(
-                    f"{partition_directory(*pair)}/" for pair in zip(self._directory_names, row, strict=True)
-                )
-            except ValueError as error:
-                raise BadOutput(f"partition_by: {error}") from None
+        for values, (start, end) in zip(partitions, pairwise([*starts.tolist(), len(order)]), strict=True):
+            directory = self._directory_of(values)
             self._counts[directory] += end - start
             yield directory, batch.slice(start, end - start)
 
+    def _take_batch(self) -> pa.RecordBatch:
+        whole = self._struct_type()
+        columns = []
+        for column in self._held:
+            if column.type != whole:
+                column = self._conform(column, whole)
+            columns.append(column)
+        self._held = []
+        return pa.RecordBatch.from_struct_array(pa.concat_arrays(columns))
 
-def _group(keys: list[Any]) -> tuple[Any, Any]:
+    def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        if self._format.derives_partitions:
+            return self._format.derive_partitions(batch)
+        columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+        return [columns.get(name, pa.nulls(len(batch))) for name in self._partition_by]
+
+    def _directory_of(self, values: Iterable[Any]) -> str:
+        try:
+            names = [
+                partition_directory(name, value) for name, value in zip(self._directory_names, values, strict=True)
+            ]
+        except ValueError as error:
+            raise BadOutput(f"partition_by: {error}") from None
+        return "/".join(names) + "/"
+
+
+def _joined(batches: list[pa.RecordBatch], schema: pa.Schema) -> pa.RecordBatch:
+    """Concatenate the columns that `schema` has. A single batch is not copied."""
+    if len(batches) == 1:
+        arrays = [batches[0].column(name) for name in schema.names]
+    else:
+        arrays = [pa.concat_arrays([batch.column(name) for batch in batches]) for name in schema.names]
+    return pa.RecordBatch.from_arrays(arrays, schema=schema)
+
+
+def _group(keys: list[pa.Array]) -> tuple[Integers, Integers]:
     """Return the row numbers, stably ordered by group of equal keys, and where each group starts among them."""
     codes = np.zeros(len(keys[0]), np.int64)
     count = 1
     for key in keys:
         if key.null_count < len(key):
             if pa.types.is_dictionary(key.type):
-                plain = key.dictionary_decode()
-            else:
-                plain = key
-            encoded = plain.dictionary_encode(null_encoding="encode")
+                key = key.dictionary_decode()
+            encoded = key.dictionary_encode(null_encoding="encode")
             codes = codes * len(encoded.dictionary) + numbers_of(encoded.indices)
-            count = count * len(encoded.dictionary)
+            count *= len(encoded.dictionary)
         if count > len(codes):  # Prevents an overflow.
             distinct, codes = np.unique(codes, return_inverse=True)
             count = len(distinct)
-    order = np.argsort(codes.astype(np.uint16) if count <= 1 << 16 else codes, kind="stable")  # Enables radix sort.
+    if count <= 1 << 16:
+        order = np.argsort(codes.astype(np.uint16), kind="stable")  # numpy uses radix sort for 16 bits.
+    else:
+        order = np.argsort(codes, kind="stable")
     return order, np.flatnonzero(np.diff(codes[order], prepend=-1))

@@ -57,7 +57,7 @@ class NotRow(NoColumn):
 # --- capturing -------------------------------------------------------------------------------------------------------
 
 
-def capture_rows(items: Iterable[Any]) -> list[dict[str, Any]]:
+def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
     """Return rows as dicts that share no mutable object with them. Raises NotRow, NoColumn.
 
     Each row is copied before the iterator advances, so user code may reuse it.
@@ -66,13 +66,10 @@ def capture_rows(items: Iterable[Any]) -> list[dict[str, Any]]:
     return [row.copy() if type(row) is dict and is_flat(map(type, row.values())) else _capture(row) for row in items]
 
 
-def _capture(row: Any) -> dict[str, Any]:
-    if type(row) is dict:
-        fields = row
-    elif is_row(row):
+def _capture(row: object) -> dict[str, Any]:
+    fields = row
+    if type(row) is not dict and is_row(row):
         fields = _fields_of(row)
-    else:
-        fields = None
     if not isinstance(fields, dict):
         raise NotRow(row)
     captured = fields.copy()
@@ -104,7 +101,9 @@ def _plain(value: Any) -> Any:
     if kind in _SCALARS:
         return value
     if kind is list or kind is tuple:
-        return kind(value if _SCALARS.issuperset(map(type, value)) else map(_plain, value))
+        if _SCALARS.issuperset(map(type, value)):
+            return kind(value)
+        return kind(map(_plain, value))
     if kind is dict:
         return {name: item if type(item) in _SCALARS else _plain(item) for name, item in value.items()}
     if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
@@ -119,24 +118,29 @@ def _plain(value: Any) -> Any:
         return str(value)
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
         return _plain(value._asdict())
-    return _plain(_fields_of(value) if is_row(value) else types.plain_value(value))
+    if is_row(value):
+        return _plain(_fields_of(value))
+    return _plain(types.plain_value(value))
 
 
-def capture_table(table: Any) -> Iterable[Any]:
+def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
     """Yield a copy of a table or record batch as struct arrays, at least one. Raises NoColumn."""
     names = table.schema.names
     if len(set(names)) < len(names):
         raise NoColumn(f"the table has several columns named {max(names, key=names.count)!r}")
     if not len(table):
         yield pa.nulls(0, pa.struct(list(table.schema)))
-    for batch in filter(len, table.to_batches() if isinstance(table, pa.Table) else [table]):
+    batches = [table]
+    if isinstance(table, pa.Table):
+        batches = table.to_batches()
+    for batch in filter(len, batches):
         yield pa.concat_arrays([batch.to_struct_array()])  # User code may reuse the memory of a numpy array.
 
 
 # --- types -----------------------------------------------------------------------------------------------------------
 
 
-def row_type(kind: Any) -> ColumnType:
+def row_type(kind: pa.DataType) -> ColumnType:
     """Return the column type of an Arrow type. Layouts of the same values, such as dictionaries, have the same type."""
     if pa.types.is_struct(kind):
         return {field.name: row_type(field.type) for field in kind}
@@ -144,24 +148,26 @@ def row_type(kind: Any) -> ColumnType:
         return ["list", row_type(kind.value_type)]
     if pa.types.is_dictionary(kind):
         return row_type(kind.value_type)
-    if (family := _family(kind)) in ("str", "bytes") and not pa.types.is_fixed_size_binary(kind):
+    family = _family(kind)
+    if family in ("str", "bytes") and not pa.types.is_fixed_size_binary(kind):
         return family
     if pa.types.is_timestamp(kind) and kind.unit == "us" and kind.tz:
         return f"datetime {kind.tz}"
     if pa.types.is_decimal128(kind) and kind.precision == 38 and kind.scale:
         return f"decimal {kind.scale}"
-    if isinstance(kind, pa.BaseExtensionType):
-        known = None
-    else:
+    if not isinstance(kind, pa.BaseExtensionType):
         known = _sized_types().get(kind) or types.type_of_arrow(kind)
+        if known:
+            return known
     kind = _without_metadata(kind)
-    return known or f"{_OPAQUE}{kind} {encode_arrow_schema(pa.schema([('', kind)]))}"
+    serialized = encode_arrow_schema(pa.schema([("", kind)]))
+    return f"{_OPAQUE}{kind} {serialized}"
 
 
-def _without_metadata(kind: Any) -> Any:
+def _without_metadata(kind: pa.DataType) -> pa.DataType:
     """Return an equal type without field ids and other details that equality ignores, but serialization does not."""
 
-    def plain(field: Any, name: str) -> Any:
+    def plain(field: pa.Field, name: str) -> pa.Field:
         return pa.field(name, _without_metadata(field.type), field.nullable)
 
     if pa.types.is_map(kind):
@@ -170,17 +176,19 @@ def _without_metadata(kind: Any) -> Any:
         return pa.struct([plain(field, field.name) for field in kind])
     if pa.types.is_fixed_size_list(kind):
         return pa.list_(plain(kind.value_field, "item"), kind.list_size)
-    if _is_list(kind):
-        return (pa.list_ if pa.types.is_list(kind) else pa.large_list)(plain(kind.value_field, "item"))
+    if pa.types.is_list(kind):
+        return pa.list_(plain(kind.value_field, "item"))
+    if pa.types.is_large_list(kind):
+        return pa.large_list(plain(kind.value_field, "item"))
     return kind
 
 
 @lru_cache(maxsize=1)
-def _sized_types() -> dict[Any, str]:
+def _sized_types() -> dict[pa.DataType, str]:
     return {pa.type_for_alias(name): name for name in _SIZED}
 
 
-def arrow_type(kind: ColumnType) -> Any:
+def arrow_type(kind: ColumnType) -> pa.DataType:
     """Return the Arrow type of a result of `row_type`."""
     if isinstance(kind, dict):
         return pa.struct([(name, arrow_type(item)) for name, item in kind.items()])
@@ -193,11 +201,11 @@ def arrow_type(kind: ColumnType) -> Any:
     return types.arrow_type(kind)
 
 
-def encode_arrow_schema(schema: Any) -> str:
+def encode_arrow_schema(schema: pa.Schema) -> str:
     return base64.b64encode(schema.serialize()).decode()
 
 
-def decode_arrow_schema(text: str) -> Any:
+def decode_arrow_schema(text: str) -> pa.Schema:
     return pa.ipc.read_schema(pa.py_buffer(base64.b64decode(text)))
 
 
@@ -230,7 +238,9 @@ def _check_width(names: Sized, path: str, names_max: int = FIELDS_MAX) -> None:
 
 
 def _misfit(path: str, reason: object) -> NoColumn:
-    return NoColumn(f"field {path!r}: {reason}" if path else f"the rows have {reason}")
+    if not path:
+        return NoColumn(f"the rows have {reason}")
+    return NoColumn(f"field {path!r}: {reason}")
 
 
 def _below(path: str, name: str) -> str:
@@ -240,7 +250,7 @@ def _below(path: str, name: str) -> str:
 # --- Python values to arrays -----------------------------------------------------------------------------------------
 
 
-def column_of(values: Sequence[Any], target: Any = None, path: str = "") -> Any:
+def column_of(values: Sequence[object], target: pa.DataType | None = None, path: str = "") -> pa.Array:
     """Convert values to an array of the Arrow type `target`, or else of their own type. Raises NoColumn.
 
     Undecodable input bytes in strings are kept. Call `check_text` before the array is written to a file.
@@ -264,7 +274,8 @@ def column_of(values: Sequence[Any], target: Any = None, path: str = "") -> Any:
     except (pa.ArrowException, OverflowError) as error:
         raise _misfit(path, error) from error
     if valid is not None:
-        column = column.take(_numbers(np.maximum(np.cumsum(valid) - 1, 0), valid=valid))
+        positions = np.maximum(np.cumsum(valid) - 1, 0)  # Of each value among those that are not None.
+        column = column.take(_numbers(positions, valid=valid))
     if target is None:
         return column
     return conform(column, target, path)
@@ -283,10 +294,9 @@ def check_text(column: pa.Array, path: str = "") -> None:
         raise _misfit(path, NO_TEXT) from error
 
 
-def _column_of_kind(kind: type, values: Sequence[Any], target: Any, path: str) -> Any:
+def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
     if kind is dict:
-        is_map = target is not None and pa.types.is_map(target)
-        if is_map:
+        if target is not None and pa.types.is_map(target):
             return _map_column(values, target, path)
         return _struct_column(values, target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
@@ -321,7 +331,7 @@ def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
     return pa.array(values, types.arrow_type(column_type))
 
 
-def _mixed_column(values: Sequence[Any], target: Any, path: str) -> Any:
+def _mixed_column(values: Sequence[object], target: pa.DataType | None, path: str) -> pa.Array:
     """Convert the values of each class separately, and interleave the results."""
     rows: dict[type, list[int]] = {kind: [] for kind in dict.fromkeys(map(type, values))}
     for number, value in enumerate(values):
@@ -332,7 +342,8 @@ def _mixed_column(values: Sequence[Any], target: Any, path: str) -> Any:
         for column in columns:
             merged = widened(merged, row_type(column.type), path)
         columns = [conform(column, arrow_type(merged), path) for column in columns]
-    return pa.concat_arrays(columns).take(number_column(np.argsort(np.concatenate(list(rows.values())))))
+    original_order = np.argsort(np.concatenate(list(rows.values())))
+    return pa.concat_arrays(columns).take(number_column(original_order))
 
 
 def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> list[str]:
@@ -383,38 +394,38 @@ def _struct_of_fields(
     return struct_of(columns, length)
 
 
-def struct_of(columns: Mapping[str, Any], length: int) -> Any:
+def struct_of(columns: Mapping[str, pa.Array], length: int) -> pa.StructArray:
     """Return a struct array without nulls. Unlike `from_arrays`, this keeps the length if there are no columns."""
     kind = pa.struct([(str.__str__(name), column.type) for name, column in columns.items()])
     return pa.Array.from_buffers(kind, length, [None], children=list(columns.values()))
 
 
-def _map_column(values: Sequence[dict[Any, Any]], target: Any, path: str) -> Any:
+def _map_column(values: Sequence[dict[Any, object]], target: pa.MapType, path: str) -> pa.Array:
     keys = column_of(list(chain.from_iterable(values)), target.key_type, path)
     items = column_of(list(chain.from_iterable(map(dict.values, values))), target.item_type, path)
     return pa.MapArray.from_arrays(_offsets(values), keys, items)
 
 
-def _sequence_column(kind: type, values: Sequence[Any], target: Any, path: str) -> Any:
+def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
     """Convert lists, tuples or arrays to lists. Tuples whose items have different types become structs f0, f1 ..."""
     if target is not None and pa.types.is_map(target):
         try:
             return _map_column(list(map(dict, values)), target, path)
         except (TypeError, ValueError) as error:
             raise _misfit(path, f"expected a dict or a list of pairs for {target}: {error}") from error
-    wants_list = target is not None and _is_list(target)
-    item_type = target.value_type if wants_list else None
+    item_type = None
+    if target is not None and _is_list(target):
+        item_type = target.value_type
     # With a target, the dtype of vectors without items does not matter.
     if kind is np.ndarray and _are_like_vectors(values) and (target is None or any(map(len, values))):
         numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
         return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
-    wants_struct = target is not None and pa.types.is_struct(target)
-    if kind is tuple and wants_struct and set(map(len, values)) == {target.num_fields}:
+    if kind is tuple and target is not None and _fit_struct(values, target):
         return _tuple_column(values, target, path)
     try:
         items = column_of(list(chain.from_iterable(values)), item_type, path)
     except NoColumn:
-        if kind is not tuple or wants_list or not _have_one_length(values):
+        if kind is not tuple or item_type is not None or not _have_one_length(values):
             raise
         return _tuple_column(values, target, path)
     return pa.ListArray.from_arrays(_offsets(values), items)
@@ -422,6 +433,10 @@ def _sequence_column(kind: type, values: Sequence[Any], target: Any, path: str) 
 
 def _are_like_vectors(arrays: Sequence[npt.NDArray[Any]]) -> bool:
     return {(one.dtype, one.ndim) for one in arrays} == {(arrays[0].dtype, 1)}
+
+
+def _fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:
+    return bool(pa.types.is_struct(target)) and set(map(len, tuples)) == {target.num_fields}
 
 
 def _have_one_length(values: Sequence[Sized]) -> bool:
@@ -433,37 +448,39 @@ def _tuple_column(tuples: Sequence[tuple[object, ...]], target: pa.DataType | No
     return _struct_of_fields(fields, len(tuples), target, path)
 
 
-def _offsets(values: Sequence[Any]) -> Any:
+def _offsets(values: Sequence[Sized]) -> pa.Array:
     ends = np.zeros(len(values) + 1, np.int64)
     np.cumsum(np.fromiter(map(len, values), np.int64, len(values)), out=ends[1:])
     return number_column(ends).cast(pa.int32())
 
 
-def _numbers(numbers: Any, kind: Any = None, *, valid: Any = None) -> Any:
+def _numbers(
+    numbers: npt.NDArray[Any], kind: pa.DataType | None = None, *, valid: npt.NDArray[np.bool_] | None = None
+) -> pa.Array:
     """Wrap a numpy vector. `valid` is False where the result is null."""
     if numbers.dtype == bool:
         data = np.packbits(numbers, bitorder="little")
     else:
         data = np.ascontiguousarray(numbers)
-    if valid is None:
-        bitmap = None
-    else:
+    bitmap = None
+    if valid is not None:
         bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
     return pa.Array.from_buffers(kind or pa.from_numpy_dtype(numbers.dtype), len(numbers), [bitmap, pa.py_buffer(data)])
 
 
-def _integers(values: Sequence[int]) -> Any:
+def _integers(values: Sequence[int]) -> pa.Array | None:
     try:
         return _numbers(np.frombuffer(array("q", values), np.int64))
     except OverflowError:
         return None
 
 
-def _dates(values: Sequence[date]) -> Any:
-    return _numbers(np.fromiter(map(date.toordinal, values), np.int32, len(values)) - _EPOCH.toordinal(), pa.date32())
+def _dates(values: Sequence[date]) -> pa.Array:
+    ordinals = np.fromiter(map(date.toordinal, values), np.int32, len(values))
+    return _numbers(ordinals - _EPOCH.toordinal(), pa.date32())
 
 
-def _datetimes(values: Sequence[datetime], kind: ColumnType) -> Any:
+def _datetimes(values: Sequence[datetime], kind: ColumnType) -> pa.Array:
     if kind == "datetime":
         epoch = _EPOCH
     else:
@@ -472,7 +489,7 @@ def _datetimes(values: Sequence[datetime], kind: ColumnType) -> Any:
     return _numbers(np.fromiter(micros, np.int64, len(values)), types.arrow_type(kind))
 
 
-_BUILDERS: dict[type, Callable[[Sequence[Any]], Any]] = {
+_BUILDERS: dict[type, Callable[[Sequence[Any]], pa.Array | None]] = {
     str: text_column,
     int: _integers,
     float: lambda values: _numbers(np.frombuffer(array("d", values), np.float64)),
@@ -485,7 +502,7 @@ _BUILDERS: dict[type, Callable[[Sequence[Any]], Any]] = {
 # --- arrays to a wider or declared type ------------------------------------------------------------------------------
 
 
-def conform(column: Any, target: Any, path: str = "") -> Any:
+def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
     """Convert an array to an Arrow type. Missing fields become null. Raises NoColumn.
 
     Only conversions within a family of types are allowed, so text is not parsed and numbers are not formatted. They
@@ -516,14 +533,14 @@ def conform(column: Any, target: Any, path: str = "") -> Any:
         raise _misfit(path, f"a value does not fit the type {target}: {error}") from error
 
 
-def _uuid_bytes(texts: Any, path: str) -> Any:
+def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
     try:
         return pa.array([None if text is None else UUID(text).bytes for text in texts.to_pylist()], pa.binary(16))
     except ValueError as error:
         raise _misfit(path, f"a value is not a UUID: {error}") from error
 
 
-def _allows_nulls(kind: Any) -> bool:
+def _allows_nulls(kind: pa.DataType) -> bool:
     if pa.types.is_map(kind):
         fields = [kind.item_field]
     else:
@@ -531,11 +548,11 @@ def _allows_nulls(kind: Any) -> bool:
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 
-def _is_list(kind: Any) -> bool:
+def _is_list(kind: pa.DataType) -> bool:
     return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
 
 
-def _conform_struct(column: Any, target: Any, path: str) -> Any:
+def _conform_struct(column: pa.StructArray, target: pa.StructType, path: str) -> pa.StructArray:
     children = {field.name: child for field, child in zip(column.type, column.flatten(), strict=True)}
     columns = []
     for field in target:
@@ -543,25 +560,29 @@ def _conform_struct(column: Any, target: Any, path: str) -> Any:
         columns.append(conform(children.pop(field.name, pa.nulls(len(column))), field.type, name))
         if not field.nullable and columns[-1].null_count > column.null_count:
             raise _misfit(name, "it is missing or None, but the schema does not allow nulls")
-    for name in children:
-        raise _misfit(_below(path, name), f"the schema has no such field, only {[field.name for field in target]}")
+    if children:
+        unknown = _below(path, next(iter(children)))
+        raise _misfit(unknown, f"the schema has no such field, only {[field.name for field in target]}")
     bitmap = None
     if column.null_count:
         bitmap = pa.concat_arrays([column.is_valid()]).buffers()[1]
     return pa.Array.from_buffers(target, len(column), [bitmap], children=columns)
 
 
-def _conform_list(column: Any, target: Any, path: str) -> Any:
+def _conform_list(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
     items = conform(column.flatten(), target.value_type, path)
     if items.null_count and not target.value_field.nullable:
         raise _misfit(path, "an item is None, but the schema does not allow nulls")
-    lengths = pc.coalesce(pc.list_value_length(column).cast(pa.int32()), _numbers(np.zeros(len(column), np.int32)))
+    zeros = _numbers(np.zeros(len(column), np.int32))
+    lengths = pc.coalesce(pc.list_value_length(column).cast(pa.int32()), zeros)
     offsets = pa.concat_arrays([_numbers(np.zeros(1, np.int32)), pc.cumulative_sum(lengths)])
-    lists = pa.ListArray.from_arrays(offsets, items, mask=column.is_null() if column.null_count else None)
-    return lists.cast(target)
+    mask = None
+    if column.null_count:
+        mask = column.is_null()
+    return pa.ListArray.from_arrays(offsets, items, mask=mask).cast(target)
 
 
-def _conform_map(column: Any, target: Any, path: str) -> Any:
+def _conform_map(column: pa.MapArray, target: pa.MapType, path: str) -> pa.Array:
     column = pa.concat_arrays([column])  # The keys and items of a slice are those of the whole array.
     keys = conform(column.keys, target.key_type, path)
     items = conform(column.items, target.item_type, path)
@@ -571,12 +592,11 @@ def _conform_map(column: Any, target: Any, path: str) -> Any:
     return pa.Array.from_buffers(target, len(column), column.buffers()[:2], children=[entries])
 
 
-def _conform_scalars(column: Any, target: Any, path: str) -> Any:
+def _conform_scalars(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
     found = _family(column.type)
     wanted = _family(target)
     if found != wanted and (found, wanted) not in _CONVERSIONS:
-        shown = next((f" such as {value!r:.100}" for value in map(_shown, column.drop_null()[:1])), "")
-        raise _misfit(path, f"found {column.type}{shown}, but the schema has {target}")
+        raise _misfit(path, f"found {column.type}{_example(column)}, but the schema has {target}")
     if found in ("str", "bytes"):
         return cast_bytes(column, target)
     if wanted == "float":
@@ -601,17 +621,31 @@ def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Ar
     return result
 
 
-def _shown(scalar: Any) -> Any:
+def _example(column: pa.Array) -> str:
+    """Return the part of a message that shows a column's first value, if it has one."""
+    present = column.drop_null()
+    if not len(present):
+        return ""
     try:
-        return scalar.as_py()
+        shown = present[0].as_py()
     except (ValueError, OverflowError):
-        return scalar.type
+        shown = column.type
+    return f" such as {shown!r:.100}"
 
 
 _CONVERSIONS = {("int", "float"), ("float", "int"), ("int", "decimal"), ("decimal", "int"), ("decimal", "float")}
+_FAMILIES = {
+    "int": pa.types.is_integer,
+    "float": pa.types.is_floating,
+    "decimal": pa.types.is_decimal,
+    "date": pa.types.is_date,
+    "time": pa.types.is_time,
+    "duration": pa.types.is_duration,
+    "map": pa.types.is_map,
+}
 
 
-def _family(kind: Any) -> str:
+def _family(kind: pa.DataType) -> str:
     """Return a name that is shared by the types of the same values in different sizes or units."""
     if pa.types.is_timestamp(kind):
         return "instant" if kind.tz else "datetime"
@@ -619,6 +653,7 @@ def _family(kind: Any) -> str:
         return "str"
     if kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or pa.types.is_fixed_size_binary(kind):
         return "bytes"
-    tests = {"int": "integer", "float": "floating", "decimal": "decimal", "date": "date", "time": "time"}
-    tests |= {"duration": "duration", "map": "map"}
-    return next((name for name, test in tests.items() if getattr(pa.types, f"is_{test}")(kind)), str(kind))
+    for name, is_member in _FAMILIES.items():
+        if is_member(kind):
+            return name
+    return str(kind)

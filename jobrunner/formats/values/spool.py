@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import IO, Any
+from typing import IO
 
 import msgspec
 
@@ -21,8 +21,8 @@ class Workspace(msgspec.Struct, frozen=True):
 _LENGTH = struct.Struct("<Q")
 
 
-def encode_table(table: Any, compression: str | None = None) -> Any:
-    """Return a table or record batch as a pa.Buffer with an IPC stream."""
+def encode_table(table: pa.Table | pa.RecordBatch, compression: str | None = None) -> pa.Buffer:
+    """Return a table or record batch as an IPC stream."""
     sink = pa.BufferOutputStream()
     options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=False)
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
@@ -30,7 +30,7 @@ def encode_table(table: Any, compression: str | None = None) -> Any:
     return sink.getvalue()
 
 
-def decode_table(data: bytes) -> Any:
+def decode_table(data: bytes) -> pa.Table:
     return pa.ipc.open_stream(data, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
 
 
@@ -42,7 +42,7 @@ class Spool:
         self._file: IO[bytes] | None = None
         self._end = 0
 
-    def add(self, table: Any) -> int:
+    def add(self, table: pa.Table | pa.RecordBatch) -> int:
         """Store a table or record batch, and return its position. Raises OSError."""
         if self._file is None:
             import tempfile
@@ -50,10 +50,11 @@ class Spool:
             self._file = tempfile.TemporaryFile(dir=self._workspace.directory())  # noqa: SIM115
         data = encode_table(table, "lz4")
         position = self._file.seek(self._end)
-        self._end += self._file.write(_LENGTH.pack(len(data))) + self._file.write(data)
+        self._end += self._file.write(_LENGTH.pack(len(data)))
+        self._end += self._file.write(data)
         return position
 
-    def read(self, position: int) -> Any:
+    def read(self, position: int) -> pa.Table:
         """Return the table at a position. Raises OSError."""
         assert self._file is not None
         self._file.seek(position)

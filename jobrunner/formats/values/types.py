@@ -34,7 +34,7 @@ _KINDS: dict[type, str] = {
     _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", date: "date", time: "time",
     timedelta: "timedelta",
 }  # fmt: skip
-_ARROW: dict[str, Any] = {
+_ARROW: dict[str, pa.DataType] = {
     "null": pa.null(), "bool": pa.bool_(), "int": pa.int64(), "uint": pa.uint64(), "bigint": pa.decimal128(_DIGITS, 0),
     "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
     "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"),
@@ -50,7 +50,7 @@ class NoColumn(ValueError):
     """The values cannot be stored in a column."""
 
 
-def type_of(values: Sequence[Any]) -> ColumnType | None:
+def type_of(values: Sequence[object]) -> ColumnType | None:
     """Return the narrowest column type for all values, or None. Raises NoColumn for an unsupported value."""
     kinds = set(map(type, values)) - {_NONE}
     if len(kinds) < 2:
@@ -61,7 +61,7 @@ def type_of(values: Sequence[Any]) -> ColumnType | None:
     return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])
 
 
-def arrow_type(kind: ColumnType) -> Any:
+def arrow_type(kind: ColumnType) -> pa.DataType:
     """Return the Arrow type of a column type. Homogeneous tuples map to lists, others to structs (f0, f1, ...)."""
     if isinstance(kind, dict):
         return pa.struct([(name, arrow_type(item)) for name, item in kind.items()])
@@ -76,7 +76,7 @@ def arrow_type(kind: ColumnType) -> Any:
     return _ARROW.get(kind) or pa.timestamp("us", kind.removeprefix("datetime "))
 
 
-def type_of_arrow(kind: Any) -> ColumnType | None:
+def type_of_arrow(kind: pa.DataType) -> ColumnType | None:
     """Return the column type of a scalar Arrow type, or None if it has no direct equivalent."""
     return _TYPES.get(kind)
 
@@ -152,7 +152,11 @@ def _decimal_type(values: Sequence[Decimal]) -> str:
         finite = [value for value in values if value.is_finite()]
     behind = max((-int(value.normalize().as_tuple().exponent) for value in finite), default=0)
     before = max((value.adjusted() + 1 for value in finite if value), default=0)
-    return f"decimal {min(max(behind, SCALE), _DIGITS) if behind > SCALE else max(0, min(SCALE, _DIGITS - before))}"
+    if behind > SCALE:
+        scale = min(behind, _DIGITS)
+    else:
+        scale = max(0, min(SCALE, _DIGITS - before))
+    return f"decimal {scale}"
 
 
 def _zoned(zone: Any) -> str:
@@ -226,7 +230,6 @@ MIXED = "mixed"
 JSON = "json"
 _NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
 _OFTEN = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
-_SEQUENCES = (tuple, list)
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
 
@@ -238,10 +241,10 @@ class Notes:
 
     def __init__(self, *, blank: bool = True, cells: bool = False, delimiter: str = ",") -> None:
         make = _Cells if cells else _Column
-        self._more = [] if delimiter == "," else [delimiter]
+        self._delimiter = delimiter
         self.columns: tuple[_Column, _Column] = make(blank), make(blank)
 
-    def add(self, keys: Sequence[Any], values: Sequence[Any]) -> None:
+    def add(self, keys: Sequence[object], values: Sequence[object]) -> None:
         for column, some in zip(self.columns, (keys, values), strict=True):
             column.add(some)
 
@@ -252,25 +255,34 @@ class Notes:
 
     def encoded(self) -> str:
         """Return the key and value types as JSON, followed by the delimiter unless it is a comma."""
-        types = [column.type() for column in self.columns]
-        return json.dumps([kind if len(json.dumps(kind)) < _TYPE_BYTES_MAX else MIXED for kind in types] + self._more)
+        encoded = []
+        for column in self.columns:
+            kind = column.type()
+            if len(json.dumps(kind)) >= _TYPE_BYTES_MAX:
+                kind = MIXED
+            encoded.append(kind)
+        if self._delimiter != ",":
+            encoded.append(self._delimiter)
+        return json.dumps(encoded)
 
 
 class _Column:
     def __init__(self, blank: bool) -> None:
         self.types: list[ColumnType] = []
         self._blank = blank
-        self._has_none = self._has_blank = False
+        self._has_none = False
+        self._has_blank = False
 
-    def add(self, values: Sequence[Any]) -> None:
+    def add(self, values: Sequence[object]) -> None:
         values, kinds = _without_numpy(values)
-        if self._blank:
-            blanks = [blank for kind, blank in ((str, ""), (bytes, b"")) if kind in kinds]
-        else:
-            blanks = []
-        has_blank = not self._has_blank and any(blank in values for blank in blanks)
-        kind = _noted(kinds, values) or (JSON if kinds <= _NATIVE and not self._blank else MIXED)
-        self.add_type(kind, has_none=type(None) in kinds, has_blank=has_blank)
+        has_blank = False
+        if self._blank and not self._has_blank:
+            has_blank = any(type(blank) in kinds and blank in values for blank in ("", b""))
+        kind = _noted(kinds, values)
+        if not kind:
+            is_json = kinds <= _NATIVE and not self._blank
+            kind = JSON if is_json else MIXED
+        self.add_type(kind, has_none=_NONE in kinds, has_blank=has_blank)
 
     def add_type(self, kind: ColumnType, *, has_none: bool = False, has_blank: bool = False) -> None:
         """Record a type. `has_none`: some values were None. `has_blank`: some strings or bytes were empty."""
@@ -306,13 +318,12 @@ class _Cells(_Column):
     def __init__(self, blank: bool) -> None:
         super().__init__(blank)
         self._columns: list[_Column] = []
-        self._shape: tuple[str, int] | None = None
+        self._shape: tuple[str, int] | None = None  # See `_shapes`.
         self._is_mixed = False
 
-    def add(self, values: Sequence[Any]) -> None:
-        values, _ = _without_numpy(values)
-        shapes = {("tuple" if isinstance(value, tuple) else "list", len(value)) if isinstance(value, _SEQUENCES)
-                  else ("", 1) for value in values}  # fmt: skip
+    def add(self, values: Sequence[object]) -> None:
+        values, kinds = _without_numpy(values)
+        shapes = _shapes(values, kinds)
         if self._shape is None and len(shapes) == 1:
             (self._shape,) = shapes
             self._columns = [_Column(self._blank) for _ in range(self._shape[1])]
@@ -329,10 +340,23 @@ class _Cells(_Column):
             return MIXED
         types = [column.type() for column in self._columns]
         if self._shape is None or not self._shape[0]:
-            return types[0] if types else "null"
+            return next(iter(types), "null")
         if MIXED in types:
             return MIXED
         return [f"{self._shape[0]} of", *types]
+
+
+def _shapes(values: Sequence[Any], kinds: set[type]) -> set[tuple[str, int]]:
+    """Return the distinct pairs of "tuple", "list" or, for any other value, "", and the number of fields."""
+    shapes = set()
+    for kind in kinds:
+        if issubclass(kind, tuple | list):
+            name = "tuple" if issubclass(kind, tuple) else "list"
+            lengths = {len(value) for value in values if type(value) is kind}
+            shapes |= {(name, length) for length in lengths}
+        else:
+            shapes.add(("", 1))
+    return shapes
 
 
 def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
@@ -344,7 +368,7 @@ def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
     return values, set(map(type, values))
 
 
-def noted_type(values: Sequence[Any]) -> ColumnType:
+def noted_type(values: Sequence[object]) -> ColumnType:
     """Return the type with which a column's values can be restored from their text, or MIXED."""
     return _noted(set(map(type, values)) - {_NONE}, values) or MIXED
 
@@ -392,7 +416,9 @@ def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Ca
             return _unless_none(lambda given: list(map(items[0], given)))
         return _unless_none(lambda given: tuple([make(one) for make, one in zip(items, _items(given), strict=True)]))
     leaf = leaves.get(kind.partition(" ")[0])
-    return _unless_none(leaf) if leaf else None
+    if leaf is None:
+        return None
+    return _unless_none(leaf)
 
 
 def _same(value: Any) -> Any:
