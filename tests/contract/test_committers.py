@@ -147,7 +147,7 @@ def collect_garbage(output: Output) -> None:
 @pytest.mark.parametrize("parts", [0, 3])
 def test_output_appears_whole_when_it_is_published(output: Output, parts: int) -> None:
     job = output.job()
-    winners = prepare(parts)
+    winners = prepare(job, parts)
     assert output.lines() is None
     if isinstance(output, FaultyOutput):
         assert output.visible() == []
