@@ -9,7 +9,6 @@ import pytest
 
 from jobrunner import Csv, Job, Sum, TaskError, TotalOrder, open_output
 from jobrunner.commit.reader import verify_output
-from jobrunner.spec.load import load_settings
 from jobrunner.testing import LocalCluster, run_inline
 from tests.support.crash_cluster import LONG_LEASES
 
@@ -24,7 +23,7 @@ def prices(row: dict[str, str]) -> Iterator[tuple[str, int]]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    settings = load_settings(None, ["input.bad_records=keep", "input.bad_records_max=5", "input.split_bytes=300"])
+    settings = {"input.bad_records": "keep", "input.bad_records_max": 5, "input.split_bytes": 300}
     with LocalCluster(masters=1, workers=2, settings=LONG_LEASES | settings) as started:
         yield started
 

@@ -12,7 +12,6 @@ import pytest
 
 from jobrunner import Count, Job, JobrunnerError, Sum, open_output, param, whole_split
 from jobrunner.runtime.user_code import describe_failure
-from jobrunner.spec.load import load_settings
 from jobrunner.testing import LocalCluster, run_inline
 from tests.support.crash_cluster import LONG_LEASES
 from tests.support.user_shapes import PAIRS, PLACES, REFUSED, STOPPING, TABLES, TAKEN, job_of, mean, total
@@ -185,7 +184,7 @@ def test_values_iterator_cannot_be_emitted_as_value() -> None:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    settings = load_settings(sets=["attempt.failures_max=1", "input.split_bytes=50"])
+    settings = {"attempt.failures_max": 1, "input.split_bytes": 50}
     with LocalCluster(masters=1, workers=1, slots=2, settings=LONG_LEASES | settings) as made:
         yield made
 
