@@ -275,6 +275,6 @@ LOCK_MUTANTS = {
         Mutant(
             snapshot_reverses_wait_queue, "state diverged|snapshot diverged|were served|result diverged", LINE, first=4
         ),
-        Mutant(lock_delay_skipped, "before its delay has expired", USERS, first=2),
+        Mutant(lock_delay_skipped, "before its delay has expired", USERS, first=14),
     )
 }

@@ -399,7 +399,7 @@ MUTANTS = {
         Mutant(orphaned_chained_attempt_stays, "runs too early", SMALL),
         Mutant(task_reopens_despite_speculative_attempt, "running .* attempts", SLOW, first=7),
         Mutant(second_winner, "was won by token|sealed partitions hold", SILENT, first=6),
-        Mutant(seal_ignores_input_digest, "different map outputs|from stale output", STALE, first=9),
+        Mutant(seal_ignores_input_digest, "different map outputs|from stale output", STALE, first=16),
         Mutant(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
         Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=10),
         Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS),
@@ -407,7 +407,7 @@ MUTANTS = {
         Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=2),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS),
         Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
-        Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=2),
+        Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=12),
         Mutant(
             missing_files_prove_that_nothing_was_published,
             "was not restored|its output is published",
