@@ -65,6 +65,7 @@ RARE = (
     "priority changed",
     "attempt of several slots",
     "attempt with a gpu",
+    "unstarted attempt revoked",
     "job forgotten",
     "job committed",
     "job failed",
