@@ -155,10 +155,11 @@ def test_file_read_once_for_a_slot_counts_for_all_its_tasks(home: Home) -> None:
 
 
 CHILDREN = """
-import concurrent.futures, functools, multiprocessing, pathlib, subprocess, sys
+import concurrent.futures, functools, multiprocessing, pathlib, subprocess, sys, tempfile
 import jobrunner as jr
 
 def in_pool(method, function, argument):
+    tempfile.tempdir = "/tmp"  # The test's own directory can be too long for the path of a fork server's socket.
     with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
         return pool.submit(function, argument).result()
 
