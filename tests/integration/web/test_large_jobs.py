@@ -18,8 +18,8 @@ TASKS = 400_000
 PAGES = 20
 
 
-def test_masters_answer_queries_about_a_large_job(tmp_path: Path) -> None:
-    """tests/unit/master/views/test_large_jobs.py bounds the work of each query, so that none blocks the leader."""
+def test_large_job_queries_do_not_trigger_election(tmp_path: Path) -> None:
+    """Listing all attempts for each page would block the leader for longer than the election timeout."""
     state = large_state(TASKS)
     apply(state, Kill(LARGE_JOB, "it is large enough"))
     state.move_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)
@@ -27,6 +27,7 @@ def test_masters_answer_queries_about_a_large_job(tmp_path: Path) -> None:
     about = BackupInfo("c", MemberId("m"), 100, 1, wall_ms(), True, 3, 1, dump_toml(settings))
     restore_cluster(Backup(about, encode_state(state)), "file", tmp_path / "c", settings, workers=0, now_ms=wall_ms())
     with LocalCluster(workers=0, directory=tmp_path / "c") as cluster:
+        before = cluster.client.cluster().epoch
         job = cluster.client.job(LARGE_JOB)
         (last,) = job.attempts(TaskId(LARGE_JOB, MAPS, TASKS - 1))
         assert last.attempt.partition == TASKS - 1
@@ -34,3 +35,4 @@ def test_masters_answer_queries_about_a_large_job(tmp_path: Path) -> None:
         for _ in range(PAGES):
             page = job._connection.call(GetAttempts(LARGE_JOB, after=page.next), AttemptList)
             assert page.attempts and page.next
+        assert cluster.client.cluster().epoch == before
