@@ -163,7 +163,6 @@ def test_output_appears_whole_when_it_is_published(output: Output, parts: int) -
 def test_steps_are_idempotent(output: Output) -> None:
     """A step is reassigned whenever its response is lost."""
     job = output.job()
-    set_up(job)
     winners = prepare(job)
     job.set_up()
     job.prove_access()
