@@ -10,6 +10,7 @@ heap, so there is a rule instead: a task must not change a variable or an object
 A change cannot be undone, so later jobs that reach it are refused too, until the user has set the variable again.
 """
 
+import gc
 import os
 import sys
 from collections import deque
@@ -58,6 +59,14 @@ class _Content(msgspec.Struct, frozen=True):
     is_large: bool
 
 
+class _Cache(msgspec.Struct, frozen=True):
+    """The state of a functools cache between tasks."""
+
+    hits: int
+    misses: int
+    results: bytes  # Their fingerprint.
+
+
 class Isolation(Fingerprinter):
     """The state that the functions in `snapshot` can reach, as it is before the first task."""
 
@@ -66,7 +75,7 @@ class Isolation(Fingerprinter):
         self._snapshot = snapshot
         self.class_numbers = snapshot.class_numbers
         self._imported = set(sys.modules)
-        self._cache_misses: dict[Any, int] = {}
+        self._cached_functions: set[Any] = set()
         self._unset_properties: list[tuple[dict[str, object], str]] = []  # An instance's __dict__ and a key.
         self._cached_properties: dict[type, list[str]] = {}
         self._rebound: list[_Variable] = []  # With the values that a failed run has left in them.
@@ -85,6 +94,7 @@ class Isolation(Fingerprinter):
             fingerprint = self._own_fingerprint(value)
             self._contents.append(_Content(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
         self._is_finding_caches = False
+        self._caches = {function: self._cache_of(function) for function in self._cached_functions}
 
     @contextmanager
     def task(self) -> Iterator[None]:
@@ -145,12 +155,19 @@ class Isolation(Fingerprinter):
 
     def _clear_caches(self) -> None:
         """Drop what tasks have cached, since it may depend on the task or on the parameters of this run."""
-        for function, misses in self._cache_misses.items():
-            if function.cache_info().misses != misses:
+        for function, before in self._caches.items():
+            if self._has_cache_changed(function, before):
                 function.cache_clear()
-                self._cache_misses[function] = 0
+                self._caches[function] = self._cache_of(function)
         for attributes, name in self._unset_properties:
             attributes.pop(name, None)
+
+    def _has_cache_changed(self, function: Any, before: _Cache) -> bool:
+        """Return whether a task has added a result to a cache, or modified one that was cached before the run."""
+        info = function.cache_info()
+        if info.misses != before.misses:
+            return True
+        return info.hits != before.hits and self._cache_of(function).results != before.results
 
     def _forget_imports(self) -> None:
         """Make the next task import again the job's modules that only tasks import, which no snapshot covers."""
@@ -178,6 +195,14 @@ class Isolation(Fingerprinter):
         del self._memo[id(value)]
         return self.fingerprint(value)
 
+    def _cache_of(self, function: Any) -> _Cache:
+        info = function.cache_info()
+        results = b""
+        if info.currsize:
+            self._memo = dict(self._references)
+            results = self.fingerprint(gc.get_referents(function))  # A cache has no other access to its results.
+        return _Cache(hits=info.hits, misses=info.misses, results=results)
+
     def is_own(self, module: str | None) -> bool:
         return self._snapshot.is_own(module)
 
@@ -186,7 +211,7 @@ class Isolation(Fingerprinter):
             return
         kind = type(value)
         if kind is CachedFunction and not self.is_named(value):
-            self._cache_misses[value] = value.cache_info().misses
+            self._cached_functions.add(value)
         if kind not in self._cached_properties:
             self._cached_properties[kind] = _cached_properties(kind)
         for name in self._cached_properties[kind]:

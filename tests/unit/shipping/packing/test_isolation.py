@@ -195,6 +195,19 @@ def test_caches_may_change_and_serve_no_later_task() -> None:
         assert run_inline(job, range(4), params={"factor": factor}) == [(1, factor), (2, factor)] * 2
 
 
+@pytest.mark.parametrize("size", [None, 8])
+def test_result_that_was_cached_before_the_run_stays_until_a_task_changes_it(size: int | None) -> None:
+    @functools.lru_cache(size)
+    def seen() -> list[int]:
+        return []
+
+    before = seen()
+    assert run_inline(Job(map=lambda n: [(n, len(seen()))]), range(2)) == [(0, 0), (1, 0)]
+    assert seen() is before
+    assert run_inline(Job(map=lambda n: [(n, seen().append(n) or len(seen()))]), range(2)) == [(0, 1), (1, 1)]
+    assert seen() == []
+
+
 def test_reused_process_keeps_its_cache_between_tasks() -> None:
     @functools.cache
     def load() -> None:
