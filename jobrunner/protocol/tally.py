@@ -129,10 +129,10 @@ class JobTally(msgspec.Struct, array_like=True):
         return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
 
     def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
-        """Return the totals by task kind and phase, given the kind of each stage."""
+        """Return the totals by task kind and phase of the stages in `kinds`. A failed job may have lost its merges."""
         by_kind: dict[str, list[StageTally]] = {}
         for name, stage in self.stages.items():
-            if stage.phase_us or stage.phase_bytes:
+            if name in kinds and (stage.phase_us or stage.phase_bytes):
                 by_kind.setdefault(str(kinds[name]), []).append(stage)
         return {kind: _phases(by_kind[kind]) for kind in sorted(by_kind)}
 

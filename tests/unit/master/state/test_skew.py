@@ -3,7 +3,9 @@
 import msgspec
 import pytest
 
+from jobrunner.errors import Unavailable
 from jobrunner.ids import AttemptId, SessionId, StageName
+from jobrunner.master.apply.state_machine import Containment
 from jobrunner.master.state.commands import EndSession, LoseOutput, Offer, PutChunk, Submit
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.snapshot import decode_state, encode_state
@@ -24,6 +26,7 @@ from jobrunner.protocol.values import (
 )
 from jobrunner.protocol.worker import BlockOffer, LossKind, MapDone, OutputDone, Start, Verdict
 from jobrunner.spec.column_types import merge_schemas
+from jobrunner.spec.notes import AttemptNotes
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 from tests.support.stage_graphs import shuffle_from
 
@@ -111,6 +114,17 @@ def test_partition_far_above_median_is_split(cluster: Splitting) -> None:
     assert (start.inputs[0].stage, start.inputs[0].share) == (PARTS, Share(0, 0, 2))
     assert cluster.end("reduce") == [Verdict.WON]
     assert cluster.job.all_sealed()
+
+
+def test_split_job_is_listed_after_bug_in_masters(cluster: Splitting) -> None:
+    """The masters discard the job's merge stage, but its tally still has the timings of the merges."""
+    cluster.end("map")
+    session, start = cluster.start_of("reduce-parts", 0)
+    cluster.report(session, msgspec.structs.replace(cluster.result(start), notes=AttemptNotes(phase_us={"merge": 5})))
+    with pytest.raises(Unavailable), Containment(cluster.state, JOB):
+        raise ZeroDivisionError
+    (status,) = job_list(cluster.state, ListJobs()).jobs
+    assert status.error is not None and status.error.kind == "internal"
 
 
 def test_skew_is_reported_but_not_split_without_rule() -> None:
