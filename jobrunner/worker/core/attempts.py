@@ -521,10 +521,12 @@ class Attempts:
     def _give_back(self, token: Token) -> list[Action]:
         """Drop an attempt if it has not started. The masters reuse its number, so a started one must stay."""
         attempt = self._attempts.get(token)
-        if attempt is None or attempt.phase in (Phase.RUNNING, Phase.ENDED):
+        if attempt is None or attempt.phase is Phase.ENDED:
             return []
+        attempt.is_reclaimed = True
+        if attempt.phase is Phase.RUNNING:
+            return []  # Its slot may not have read it yet. If so, any recall drops it.
         if attempt.phase is Phase.PREFETCHED:
-            attempt.is_reclaimed = True
             return self._recall(attempt.slot)
         self._drop(token)
         return [Unprepare(token)]
