@@ -14,15 +14,23 @@ from jobrunner.shipping.bundle import MAIN_ALIAS, ModuleSource
 from jobrunner.shipping.loading.importing import FIX, is_main_guard, parse_module
 from jobrunner.shipping.packing.local_modules import imported_names
 
-_FORMATS = "avro|csv|dataset|delta|deltalake|excel|feather|iceberg|ipc|json|ndjson|orc|parquet|table|to_dataset"
+_FORMATS = (
+    "avro|csv|database|dataset|delta|deltalake|excel|feather|iceberg|ipc|json|ndjson|orc|parquet|sql|table|to_dataset"
+)
 _WRITE = f"(write|sink|to)_({_FORMATS})"
 # If its result is used, a call such as `to_table(...)` or `to_json(...)` converts a value instead.
-_CERTAIN_WRITE = f"(write|sink)_({_FORMATS})|to_(csv|feather|parquet)"
+_CERTAIN_FUNCTION = f"(write|sink)_({_FORMATS})"
+_CERTAIN_METHOD = f"{_CERTAIN_FUNCTION}|to_(csv|feather|parquet|sql)"
+# These methods have common names, so they count only on what one of the following functions has returned.
+_TABLE_METHOD = "add_files|append|delete|dynamic_partition_overwrite|merge|overwrite|update|upsert"
+_OPENS_TABLE = "DeltaTable|create_table|create_table_if_not_exists|load_table"
+_NOT_FILES = ("None", "sys.stdout", "sys.stderr")
 
 
 def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -> None:
     """Raise SpecError if a worker that imports the `roots` would repeat a write of the submitter."""
-    if not any(module.was_imported and re.search(_WRITE.encode(), module.source) for module in modules):
+    pattern = f"{_WRITE}|{_OPENS_TABLE}".encode()
+    if not any(module.was_imported and re.search(pattern, module.source) for module in modules):
         return  # Most jobs need no syntax tree.
     unread = {module.name: module for module in modules if module.was_imported}
     pending = list(roots)
@@ -65,20 +73,63 @@ def _needs_main(statement: ast.If) -> bool:
     return any(is_main_guard(ast.If(condition, [], [])) for condition in conditions)
 
 
-def _refuse_writes(nodes: Iterable[ast.AST], file: str) -> None:
+def _refuse_writes(nodes: Sequence[ast.AST], file: str) -> None:
+    statements = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    tables = _table_variables(nodes)
     for node in nodes:
-        match node:
-            case ast.Expr(value=ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name)) as call):
-                is_write = bool(call.args or call.keywords) and re.fullmatch(_WRITE, name) is not None
-            case ast.Call(func=ast.Attribute(attr=name), args=[_, *_]):  # Without a path, `to_csv` returns text.
-                is_write = re.fullmatch(_CERTAIN_WRITE, name) is not None
-            case _:
-                continue
-        if is_write:
+        if not isinstance(node, ast.Call):
+            continue
+        if _writes_file(node, is_statement=node in statements) or _changes_table(node, tables):
             raise SpecError(
-                f"{file}, line {node.lineno}: {name}() writes a table at the top level, and would run again on every "
-                f"worker that imports the file: {FIX}"
+                f"{file}, line {node.lineno}: {_called_name(node)}() writes a table at the top level, and would run "
+                f"again on every worker that imports the file: {FIX}"
             )
+
+
+def _writes_file(call: ast.Call, *, is_statement: bool) -> bool:
+    name = _called_name(call)
+    if call.args and ast.unparse(call.args[0]) in _NOT_FILES:
+        return False
+    if is_statement:
+        return bool(call.args or call.keywords) and re.fullmatch(_WRITE, name) is not None
+    if not call.args:  # Without a path, `to_csv` returns text.
+        return False
+    if isinstance(call.func, ast.Attribute):
+        return re.fullmatch(_CERTAIN_METHOD, name) is not None
+    return re.fullmatch(_CERTAIN_FUNCTION, name) is not None
+
+
+def _changes_table(call: ast.Call, tables: set[str]) -> bool:
+    """Return whether a call commits to an Iceberg or Delta table, which may be in one of the variables `tables`."""
+    if not isinstance(call.func, ast.Attribute) or not re.fullmatch(_TABLE_METHOD, call.func.attr):
+        return False
+    receiver = call.func.value
+    return _opens_table(receiver) or ast.unparse(receiver) in tables
+
+
+def _table_variables(nodes: Iterable[ast.AST]) -> set[str]:
+    variables = set[str]()
+    for node in nodes:
+        if isinstance(node, ast.Assign) and _opens_table(node.value):
+            variables.update(map(ast.unparse, node.targets))
+    return variables
+
+
+def _opens_table(node: ast.expr) -> bool:
+    if not isinstance(node, ast.Call):
+        return False
+    name = _called_name(node)
+    # A plain function named `load_table` is the user's own. A catalog's is a method.
+    is_method = isinstance(node.func, ast.Attribute)
+    return name == "DeltaTable" or (is_method and re.fullmatch(_OPENS_TABLE, name) is not None)
+
+
+def _called_name(call: ast.Call) -> str:
+    match call.func:
+        case ast.Attribute(attr=name) | ast.Name(id=name):
+            return name
+        case _:
+            return ""
 
 
 def _imports(nodes: Iterable[ast.AST], module: ModuleSource) -> Iterator[str]:

@@ -27,6 +27,11 @@ def check(**sources: str) -> None:
         "class Setup: frame.lazy().sink_ndjson('a')",
         "[frame.to_csv(name) for name in names]",
         "result = frame.write_delta('a')",
+        "result = write_deltalake('a', frame)",
+        "count = frame.to_sql('a', connection)",
+        "table = catalog.load_table('a'); table.append(frame)",
+        "catalog.create_table('a', schema).overwrite(frame)",
+        "DeltaTable('a').merge(frame, 'id').when_not_matched_insert_all().execute()",
         "if __name__ != '__main__': frame.to_csv('a')",
     ],
 )
@@ -45,6 +50,10 @@ def test_write_is_refused_with_its_line(statement: str) -> None:
         "TEXT = frame.to_csv(index=False)",
         "TABLE = dataset.to_table(['a'])",
         "HEADER = to_csv(['a'])",
+        "TEXT = frame.to_csv(None)",
+        "frame.to_csv(sys.stdout)",
+        "table = catalog.load_table('a'); rows = []; rows.append(table.scan().to_arrow())",
+        "rates = load_table('a'); rates.update(EUR=1)",
     ],
 )
 def test_other_calls_are_accepted(statement: str) -> None:
