@@ -209,6 +209,10 @@ class Job(FrontEnd):
         resources = read_resource_request(self.cpus, self.memory, self.gpus)
         main_format = output_format(self.output_format)
         self._check_arguments()
+        # The graph is built once, so a later change to one of these lists would have no effect.
+        object.__setattr__(self, "inputs", tuple(self.inputs))
+        if not isinstance(self.steps, JobGraph):
+            object.__setattr__(self, "steps", tuple(self.steps))
         if isinstance(self.steps, JobGraph):
             built = self.steps
             self._check_graph(built)

@@ -116,3 +116,9 @@ def test_pickling_error_names_function_and_variable() -> None:
         pack_job(Job(map=words, reduce=Sum(), combine=holding).graph)
     assert "combine: function " in str(caught.value) and "holding" in str(caught.value)
     assert "refers to 'held'" in str(caught.value) and "lock" in str(caught.value)
+
+
+def test_inputs_and_steps_cannot_be_appended_to() -> None:
+    """The job would run without the appended input."""
+    job = Job(inputs=[Input("a.txt")], steps=[Step(map=str.split)])
+    assert isinstance(job.inputs, tuple) and isinstance(job.steps, tuple)
