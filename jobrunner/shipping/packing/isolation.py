@@ -84,6 +84,7 @@ class Isolation(Fingerprinter):
         owners = _owners_of(snapshot)
         names = [name for name in snapshot.names if not name.startswith("__")]
         self._variables = [_Variable(owner, name, vars(owner).get(name, MISSING)) for owner in owners for name in names]
+        self._class_attributes = {kind: set(vars(kind)) for kind in snapshot.classes}
 
         watched = {id(value): (name, value) for name, value in _state_of(snapshot) if type(value) not in ATOMS}
         # One watched object stands in another only as a reference, so a change is blamed on the innermost.
@@ -102,9 +103,8 @@ class Isolation(Fingerprinter):
         with self._remembering_changes():
             with self.process():
                 yield
-            for variable in self._variables:
-                if variable.is_rebound():
-                    raise _refusal(_describe(variable))
+            for variable in self._rebound_variables():
+                raise _refusal(_describe(variable))
             self._check_contents(large=False)
 
     def check_large_objects(self) -> None:
@@ -125,16 +125,23 @@ class Isolation(Fingerprinter):
                 return content.description
         return None
 
+    def _rebound_variables(self) -> Iterator[_Variable]:
+        yield from (variable for variable in self._variables if variable.is_rebound())
+        # `setattr` creates names that no code spells out. Python and libraries cache in names with underscores.
+        for kind, before in self._class_attributes.items():
+            for name in sorted(vars(kind).keys() - before):
+                if not name.startswith("_"):
+                    yield _Variable(kind, name, MISSING)
+
     @contextmanager
     def _remembering_changes(self) -> Iterator[None]:
         """If the block fails, for whatever reason, record everything that tasks have changed."""
         try:
             yield
         except BaseException:
-            for variable in self._variables:
-                if variable.is_rebound():
-                    value = vars(variable.owner).get(variable.name, MISSING)
-                    self._rebound.append(_Variable(variable.owner, variable.name, value))
+            for variable in self._rebound_variables():
+                value = vars(variable.owner).get(variable.name, MISSING)
+                self._rebound.append(_Variable(variable.owner, variable.name, value))
             self._changed = [content for content in self._contents if self._has_changed(content)]
             if self._rebound or self._changed:
                 _failed_runs.append(self)

@@ -277,3 +277,15 @@ def test_global_that_a_refused_run_rebound_is_shipped_once_it_is_set_again(monke
         run_inline(reader, [1])
     globals()["TOTAL"] = 200
     assert run_inline(reader, [1]) == [(1, 200)]
+
+
+def test_attribute_with_a_computed_name_is_refused() -> None:
+    class Seen:
+        pass
+
+    def count(word: str) -> Any:
+        setattr(Seen, word, getattr(Seen, word, 0) + 1)
+        yield word, getattr(Seen, word)
+
+    with pytest.raises(SpecError, match=r"a task changed attribute 'apple' of class .*Seen"):
+        run_inline(Job(map=count), ["apple", "apple"])
