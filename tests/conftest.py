@@ -14,6 +14,7 @@ _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
 _ON_HDFS = ("test_committers.py", "test_hdfs.py")  # These share one JVM.
 _SIMULATION = Path(__file__).parent / "simulation"
 _FORKING = "test_committer_failpoints.py"  # It forks pytest, so it runs before other tests have started threads.
+_WORKER = Path(__file__).parent / "integration" / "worker"  # These fork it too, in another process.
 _DOWNLOADS = ("jobrunner-tests", "huggingface", "pip", "uv")  # In the user's cache directory.
 _KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
@@ -75,11 +76,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def is_first(item: pytest.Item) -> bool:
         return _SIMULATION in item.path.parents or item.path.name == _FORKING
 
-    items.sort(key=lambda item: (not is_first(item), item.path.parent.parts[-2:] not in _SHARING))
+    def order(item: pytest.Item) -> tuple[bool, bool, bool]:
+        return not is_first(item), item.path.parent != _WORKER, item.path.parent.parts[-2:] not in _SHARING
+
+    items.sort(key=order)
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path
         if is_first(item):
             group = _SIMULATION
+        elif item.path.parent == _WORKER:
+            group = _WORKER
         item.add_marker(pytest.mark.xdist_group("hdfs" if item.path.name in _ON_HDFS else str(group)))
 
 

@@ -247,7 +247,8 @@ def read():
         (READ_THROUGH_TEMPORARY_LINK, "read()"),
         (READ_LINK_AFTER_CHDIR, "read()"),
         ("import linecache", "linecache.clearcache() or linecache.getline('below/add', 1)"),
-        ("import pkgutil", "len(list(pkgutil.iter_modules(['below/deep'])))"),
+        # Code that names `iter_modules` ships all loaded modules, which here would be the whole test suite.
+        ("import pkgutil", "len(list(getattr(pkgutil, 'ITER_MODULES'.lower())(['below/deep'])))"),
     ],
     ids=["parent of a link", "temporary link", "link after chdir", "linecache", "plugins"],
 )

@@ -1,4 +1,4 @@
-"""Shared fixtures for worker unit tests."""
+"""The fork server of a worker under test."""
 
 import gc
 from collections.abc import Iterator

@@ -97,7 +97,7 @@ def test_new_pyarrow_with_numpy_1_is_rejected_before_forking(tmp_path: Path) -> 
     command = [sys.executable, "-m", "jobrunner", "run", "examples/wordcount.py", "LICENSE"]
     env = {**os.environ, "PYTHONPATH": str(tmp_path)}
     result = subprocess.run(
-        command, capture_output=True, text=True, env=env, cwd=Path(__file__).parents[4], check=False
+        command, capture_output=True, text=True, env=env, cwd=Path(__file__).parents[3], check=False
     )
     assert result.returncode == 2 and "pip install 'pyarrow<26'" in result.stderr, result.stderr
 
