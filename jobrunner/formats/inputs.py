@@ -186,6 +186,22 @@ class InputFormat:
         """Yield the records of a split, or Arrow record batches, or return a `RecordReader`. Runs in a map task."""
         raise NotImplementedError
 
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        """Return the columns of all `files` together, or None if the records are not known to be rows of a table.
+
+        It runs in the submitter, for a dataset. The schema lacks the columns that only directory names hold. `files` is
+        empty for input that does not consist of files. Raises SpecError, BadInput or OSError.
+        """
+        return None
+
+    def with_columns(self, schema: pa.Schema) -> InputFormat:
+        """Return a format that reads only the columns of `schema`, which are some or none of those of `table_schema`.
+
+        Its batches may have other columns too, in any order, and may lack those that a file lacks. The caller selects
+        the columns, fills in None and widens the types, so the default of reading everything is correct.
+        """
+        return self
+
 
 class FileInputFormat(InputFormat):
     """Base class of file formats. A subclass must implement only `read`.
