@@ -46,6 +46,7 @@ if TYPE_CHECKING:
         Unknown,
         UnknownJob,
     )
+    from jobrunner.expressions.tree import Expression, apply, coalesce, col, lit, when
     from jobrunner.formats.binary.fixed import Records
     from jobrunner.formats.binary.sequence import SequenceFile
     from jobrunner.formats.binary.warc import Warc
@@ -70,14 +71,14 @@ __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
     "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count",
-    "Csv", "Dataset", "Delta", "Distinct", "Each", "Fatal", "File", "FileInputFormat", "Files", "First",
+    "Csv", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File", "FileInputFormat", "Files", "First",
     "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult",
     "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output",
     "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused",
     "RowWriter", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable",
-    "Unknown", "UnknownJob", "Warc", "batch", "count_words", "counter", "from_items", "named_output", "open_output",
-    "param", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text", "split_words", "task",
-    "whole_split",
+    "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "count_words", "counter", "from_items", "lit",
+    "named_output", "open_output", "param", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text",
+    "split_words", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -96,6 +97,7 @@ _HOMES = {
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
+    "jobrunner.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "when"),
     "jobrunner.functions.decorators": ("batch", "whole_split"),
     "jobrunner.functions.reducers": (
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Sum", "TopK",

@@ -9,7 +9,6 @@
     compiler   nodes to stages                 joins       shuffle and broadcast joins
     estimates  sizes and fields of sources     columnar    a faster aggregate, for plain rows
     results    running, explain(), previews
-    loop_variables  the check for functions that are defined in a loop
 
 This package has no engine of its own: scheduling, the shuffle, recovery and the commit are those of any job.
 

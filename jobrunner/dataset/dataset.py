@@ -21,8 +21,7 @@ from jobrunner.dataset.grouping import (
     Project,
 )
 from jobrunner.dataset.joins import JoinSpec, Summarize
-from jobrunner.dataset.keys import Key, parse_key, short_name
-from jobrunner.dataset.loop_variables import note_variables
+from jobrunner.dataset.keys import Key, parse_key
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Ungroup
 from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Shuffle, called
 from jobrunner.errors import SpecError
@@ -33,8 +32,10 @@ from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Sum
+from jobrunner.functions.user_function import short_name
 from jobrunner.graph.limits import check_call_limits
 from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
+from jobrunner.shipping.packing.loop_variables import note_variables
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -8,7 +8,6 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import time, timedelta
 from enum import Enum
-from functools import partial
 from operator import itemgetter
 from pathlib import PurePath
 from typing import Any, TypeVar
@@ -16,11 +15,11 @@ from uuid import UUID
 
 import msgspec
 
-from jobrunner.dataset.loop_variables import note_variables
 from jobrunner.errors import Fatal, SpecError
 from jobrunner.functions.context import refute, suspect
 from jobrunner.functions.decorators import is_async
-from jobrunner.functions.user_function import UserFunction, function_name, prepare_function
+from jobrunner.functions.user_function import prepare_callable, short_name
+from jobrunner.shipping.packing.loop_variables import note_variables
 
 Fields = dict[object, object]  # The values of a row by name. A dict's names need not be strings.
 
@@ -86,21 +85,6 @@ class Key(msgspec.Struct, frozen=True):
                 key = reader.recover(record, error)
                 read = reader.read
             yield key, record
-
-
-def short_name(function: object) -> str:
-    """Return a name such as "parse", "lambda" or "Embed"."""
-    while isinstance(function, partial):
-        function = function.func
-    qualified_name = function_name(function).partition(" (")[0]
-    return qualified_name.rpartition(".")[2].strip("<>")
-
-
-def prepare_callable(function: object) -> UserFunction:
-    """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
-    if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
-        return UserFunction(function_name(function), function)
-    return prepare_function(function)
 
 
 def parse_key(method: str, key: object) -> Key:

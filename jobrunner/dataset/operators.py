@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Self
 
 import msgspec
 
-from jobrunner.dataset.keys import as_row, blame, prepare_callable
+from jobrunner.dataset.keys import as_row, blame
 from jobrunner.errors import Fatal
 from jobrunner.formats.inputs import rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
@@ -28,7 +28,7 @@ from jobrunner.formats.textual.text import WHOLE_LINE
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Stream
 from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, with_limits
+from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
 
 Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.

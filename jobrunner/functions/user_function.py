@@ -307,6 +307,21 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
     )
 
 
+def short_name(function: object) -> str:
+    """Return a name such as "parse", "lambda" or "Embed"."""
+    while isinstance(function, partial):
+        function = function.func
+    qualified_name = function_name(function).partition(" (")[0]
+    return qualified_name.rpartition(".")[2].strip("<>")
+
+
+def prepare_callable(function: object) -> UserFunction:
+    """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
+    if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
+        return UserFunction(function_name(function), function)
+    return prepare_function(function)
+
+
 def _call_and_await(method: Callable[[], Any]) -> Any:
     result = method()
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
