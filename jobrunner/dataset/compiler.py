@@ -47,7 +47,7 @@ from jobrunner.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.graph.builder import GraphBuilder
 from jobrunner.protocol.client import EDGES_MAX
-from jobrunner.shipping.packing.loop_variables import check_loop_variables
+from jobrunner.shipping.loop_variables import check_loop_variables
 
 _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.
 _NAME_CHARS_MAX = 22  # The stages that the graph adds have longer names.

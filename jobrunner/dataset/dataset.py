@@ -35,7 +35,7 @@ from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinc
 from jobrunner.functions.user_function import short_name
 from jobrunner.graph.limits import check_call_limits
 from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
-from jobrunner.shipping.packing.loop_variables import note_variables
+from jobrunner.shipping.loop_variables import note_variables
 
 if TYPE_CHECKING:
     import pyarrow as pa

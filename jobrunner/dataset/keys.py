@@ -19,7 +19,7 @@ from jobrunner.errors import Fatal, SpecError
 from jobrunner.functions.context import refute, suspect
 from jobrunner.functions.decorators import is_async
 from jobrunner.functions.user_function import prepare_callable, short_name
-from jobrunner.shipping.packing.loop_variables import note_variables
+from jobrunner.shipping.loop_variables import note_variables
 
 Fields = dict[object, object]  # The values of a row by name. A dict's names need not be strings.
 

@@ -23,7 +23,7 @@ from jobrunner.expressions.arguments import checked, literal_value, parse_type, 
 from jobrunner.expressions.errors import ExpressionError
 from jobrunner.functions.decorators import is_async
 from jobrunner.functions.user_function import short_name
-from jobrunner.shipping.packing.loop_variables import note_variables
+from jobrunner.shipping.loop_variables import note_variables
 
 if TYPE_CHECKING:
     import pyarrow as pa
