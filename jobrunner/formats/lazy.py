@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 __all__ = [
     "arrow", "compression", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
-    "value_types",
+    "value_texts", "value_types",
 ]  # fmt: skip
 
 
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from jobrunner.formats.values import batches as value_batches
     from jobrunner.formats.values import object_reuse
     from jobrunner.formats.values import rows as row_values
+    from jobrunner.formats.values import texts as value_texts
     from jobrunner.formats.values import types as value_types
     from jobrunner.storage import compression
 else:
@@ -47,5 +48,6 @@ else:
     value_batches = _LazyModule("jobrunner.formats.values.batches")
     object_reuse = _LazyModule("jobrunner.formats.values.object_reuse")
     row_values = _LazyModule("jobrunner.formats.values.rows")
+    value_texts = _LazyModule("jobrunner.formats.values.texts")
     value_types = _LazyModule("jobrunner.formats.values.types")
     compression = _LazyModule("jobrunner.storage.compression")
