@@ -42,7 +42,7 @@ from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format
 from jobrunner.formats.tabular.columnar import ColumnFormat
 from jobrunner.formats.values.items import Items
-from jobrunner.functions.decorators import Stream
+from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.graph.builder import GraphBuilder
@@ -333,10 +333,13 @@ class _Compiler:
         name = _stage_name(self._stages, branch.calls)
         label = " -> ".join(map(str, branch.calls)) or "copying"
         broadcasts = branch.broadcasts
+        gives: Gives = "records"
+        if isinstance(branch.operators[-1], BatchesToOutput):
+            gives = "batches"
         if branch.shuffle is not None:
             return self.builder.reduce(
                 name,
-                Fused(branch.operators, "groups"),
+                Fused(branch.operators, "groups", gives),
                 *branch.parents,
                 combine=branch.shuffle.combine,
                 partition=TotalOrder() if branch.shuffle.is_sorted else None,
@@ -346,14 +349,14 @@ class _Compiler:
                 label=label,
             )
         if branch.source is None:
-            function = Fused(branch.operators, "records")
+            function = Fused(branch.operators, "records", gives)
             return self.builder.map(name, function, *branch.parents, broadcasts=broadcasts, label=label)
         format = input_format(branch.source.format)
         has_batches = not (isinstance(format, Items) or format.one_record_per_file)
-        stream: Stream = "records"
+        takes: Takes = "records"
         if has_batches and branch.operators[0].takes_batches:
-            stream = "batches"
-        function = Fused(branch.operators, stream)
+            takes = "batches"
+        function = Fused(branch.operators, takes, gives)
         return self.builder.read(name, branch.source.urls, function, format=format, broadcasts=broadcasts, label=label)
 
 

@@ -23,10 +23,9 @@ from jobrunner.dataset.keys import as_row, blame
 from jobrunner.errors import Fatal
 from jobrunner.formats.inputs import rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
-from jobrunner.formats.outputs import RowBatch
 from jobrunner.formats.textual.text import WHOLE_LINE
 from jobrunner.functions.context import task
-from jobrunner.functions.decorators import Stream
+from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
 
@@ -64,16 +63,19 @@ class Operator(msgspec.Struct, frozen=True):
 
 
 class Fused(msgspec.Struct, frozen=True):
-    """The map or reduce function of a stage. `stream` is what the first operator receives."""
+    """The map or reduce function of a stage. The first operator receives what it `takes`."""
 
     operators: tuple[Operator, ...]
-    stream: Stream
-
-    __jobrunner_whole_split__ = True
+    takes: Takes
+    gives: Gives
 
     @property
-    def __jobrunner_stream__(self) -> Stream:
-        return self.stream
+    def __jobrunner_takes__(self) -> Takes:
+        return self.takes
+
+    @property
+    def __jobrunner_gives__(self) -> Gives:
+        return self.gives
 
     @property
     def __jobrunner_headers__(self) -> bool:
@@ -92,7 +94,7 @@ class Fused(msgspec.Struct, frozen=True):
 
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         items = iter(stream)
-        are_batches = self.stream == "batches"
+        are_batches = self.takes == "batches"
         closings: list[Iterator[object]] = []
         for operator in self.operators:
             if are_batches and not operator.takes_batches:
@@ -416,8 +418,8 @@ class BatchesToOutput(Operator, frozen=True):
 
     takes_batches = True
 
-    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator[RowBatch]:
-        return map(RowBatch, items)
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+        return items
 
 
 class ToLines(Operator, frozen=True):

@@ -34,12 +34,6 @@ class BadOutput(TaskError):
     """A pair or row that cannot be written. The field `value` holds its truncated repr."""
 
 
-class RowBatch(msgspec.Struct, frozen=True):
-    """An Arrow record batch that a Dataset emits in place of its rows, so that they keep their types."""
-
-    batch: pa.RecordBatch
-
-
 def as_pair(pair: object) -> tuple[Any, Any]:
     """Return the key and value. Raises BadOutput for an item that is not a pair."""
     if not isinstance(pair, (tuple, list)) or len(pair) != 2:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from numbers import Number
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import msgspec
 
@@ -22,8 +22,11 @@ from jobrunner.encoding.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.spec.notes import AttemptNotes
-from jobrunner.spec.params import MISSING, TASK_NUMBER, Params, TaskParams, asked
+from jobrunner.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, asked
 from jobrunner.system.files import make_directories
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
@@ -64,6 +67,25 @@ class SharedSplit(msgspec.Struct, frozen=True):
         )
 
     path = start = length = property(_refuse)
+
+
+class StoredBatches(Protocol):
+    """The record batches that a task receives over one edge, from a stage that gives "partitioned"."""
+
+    def __iter__(self) -> Iterator["pa.RecordBatch"]:
+        """Yield non-empty batches by parent task, then in the order written. Each call starts over.
+
+        Small batches may have been joined, and large ones cut. Raises CorruptData.
+        """
+        ...
+
+    @property
+    def rows(self) -> int: ...
+
+    @property
+    def bytes(self) -> int:
+        """The size of all batches in memory."""
+        ...
 
 
 class AsyncCall(msgspec.Struct):
@@ -137,6 +159,7 @@ class Task:
     parameters: TaskParams = field(init=False)
     # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
+    stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
@@ -183,6 +206,22 @@ class Task:
     def attempt(self) -> int:
         """The attempt number, starting at 0."""
         return self.attempt_id.attempt
+
+    @property
+    def stage_tasks(self) -> int:
+        """The number of tasks of the stage. For jobrunner's own functions, like the next two properties."""
+        asked.add(TASK_COUNT)
+        return int(self.plan.stage(self.stage).tasks)
+
+    @property
+    def output_partitions(self) -> int:
+        """The number of partitions that a function which gives "partitioned" chooses from."""
+        return int(self.plan.stage(self.stage).output_partitions)
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The memory that one operator may hold. It is the same in all attempts of a task."""
+        return int(self.plan.stage(self.stage).shuffle.buffer_bytes)
 
     @property
     def scratch_directory(self) -> str:

@@ -19,17 +19,27 @@ User modules import this module, so it must not import anything heavy.
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast, get_args
 
 _MARK = "__jobrunner_batch__"
 _BLOCKS_MARK = "__jobrunner_blocks__"
-_SPLIT_MARK = "__jobrunner_whole_split__"
 _TASK_MARK = "__jobrunner_whole_task__"
-_STREAM_MARK = "__jobrunner_stream__"
+_TAKES = "__jobrunner_takes__"
+_GIVES = "__jobrunner_gives__"
 
-# What a function that is called once per task iterates over. A map function takes records, Arrow record batches, or the
-# batches of shuffle rows that another stage has stored. A reduce function takes (key, values) groups.
-Stream = Literal["records", "batches", "rows", "groups"]
+# A stage function is called once in each task, with its whole input, and returns an iterator.
+Takes = Literal[
+    "records",  # Of a source, or the pairs of one-to-one edges.
+    "batches",  # The same as Arrow record batches.
+    "rows",  # The batches of shuffle rows of one-to-one edges, not decoded.
+    "groups",  # In a reduce stage: (key, values) for each key.
+    "stored",  # A list with the StoredBatches of each one-to-one or shuffle edge, whose source gives "partitioned".
+]
+Gives = Literal[
+    "records",  # Pairs, or rows for an output.
+    "batches",  # Record batches for an output.
+    "partitioned",  # Tuples (partition, record batch) for later stages. The batches must not change afterwards.
+]
 
 Function = TypeVar("Function")
 
@@ -46,26 +56,34 @@ def is_batch(function: object) -> bool:
 
 def whole_split(function: Function) -> Function:
     """Mark a map function, or a class with `__call__`, as taking an iterator over all records of a split."""
-    setattr(function, _SPLIT_MARK, True)
-    return function
+    return stage_function("records", "records")(function)
 
 
-def takes_split(function: object) -> bool:
-    return getattr(function, _SPLIT_MARK, False) is True
-
-
-def streams(stream: Stream) -> Callable[[Function], Function]:
-    """Like `whole_split`, for any kind of stream. This is for jobrunner's own functions."""
+def stage_function(takes: Takes, gives: Gives) -> Callable[[Function], Function]:
+    """Mark one of jobrunner's own functions as a stage function."""
 
     def mark(function: Function) -> Function:
-        setattr(function, _STREAM_MARK, stream)
-        return whole_split(function)
+        setattr(function, _TAKES, takes)
+        setattr(function, _GIVES, gives)
+        return function
 
     return mark
 
 
-def stream_of(function: object) -> Stream:
-    return getattr(function, _STREAM_MARK, "records")
+def takes_split(function: object) -> bool:
+    return getattr(function, _TAKES, None) in get_args(Takes)
+
+
+def takes_of(function: object) -> Takes:
+    if takes_split(function):
+        return cast(Takes, getattr(function, _TAKES))
+    return "records"
+
+
+def gives_of(function: object) -> Gives:
+    if takes_split(function):
+        return cast(Gives, getattr(function, _GIVES))
+    return "records"
 
 
 def is_fused(function: object) -> bool:

@@ -28,12 +28,14 @@ import msgspec
 from jobrunner.errors import TaskError
 from jobrunner.functions.context import PROGRESS_S, task
 from jobrunner.functions.decorators import (
-    Stream,
+    Gives,
+    Takes,
+    gives_of,
     has_slot_setup,
     is_async,
     is_batch,
-    stream_of,
     takes_blocks,
+    takes_of,
     takes_split,
     takes_task,
 )
@@ -78,7 +80,8 @@ class UserFunction(msgspec.Struct, frozen=True):
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
     per_task: bool = False  # A batch function that is called once, with an iterator of batches, and yields tables.
-    stream: Stream = "records"  # What a `whole` function iterates over.
+    takes: Takes = "records"  # Of a `whole` function.
+    gives: Gives = "records"
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -303,7 +306,8 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
         counted=counted,
         is_async=is_async(instance),
         per_task=takes_task(instance),
-        stream=stream_of(instance),
+        takes=takes_of(instance),
+        gives=gives_of(instance),
     )
 
 
@@ -371,6 +375,8 @@ def _prepare_routine(function: Any, counted: bool) -> UserFunction:
         counted=counted,
         is_async=is_async(function),
         per_task=takes_task(function),
+        takes=takes_of(function),
+        gives=gives_of(function),
     )
 
 

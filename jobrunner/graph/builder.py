@@ -8,7 +8,8 @@
 
 A stage stores its output in a single form: partitioned for one reduce stage, unpartitioned for one-to-one and broadcast
 edges, or as part files. Where a stage would need several forms, the builder stores it unpartitioned and inserts map
-stages that copy it. Every function still runs only once on each record.
+stages that copy it. Every function still runs only once on each record. A stage that stores record batches partitions
+them itself and is never copied, so all its consumers must expect the same number of partitions.
 """
 
 from collections import Counter
@@ -21,6 +22,7 @@ from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, output_format
+from jobrunner.functions.decorators import gives_of, takes_of
 from jobrunner.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import combiner_of, forward, function_name
@@ -40,7 +42,8 @@ _Stages = dict[str, Stage]  # By name, in topological order.
 class GraphBuilder:
     """A stage graph under construction. Methods that add a stage return its name, by which later stages refer to it.
 
-    Stages exchange (key, value) pairs. A function reads each stage in its `broadcasts` with
+    Stages exchange (key, value) pairs, or record batches if the parent gives "partitioned" and its consumer takes
+    "stored" (see functions/decorators.py). A function reads each stage in its `broadcasts` with
     `jobrunner.functions.context.broadcast(name)`. `status` shows a stage's `label`, which defaults to the name of its
     function. All methods raise SpecError for invalid arguments.
     """
@@ -57,6 +60,7 @@ class GraphBuilder:
         if not stage.sources and not stage.parents:
             raise SpecError(f"stage {stage.name}: found no parent, allowed: at least one")
         self._check_known(f"stage {stage.name}", [*stage.parents, *stage.broadcasts])
+        self._check_kinds(stage)
         assert not (stage.functions.maps and self._stages), "`maps` is indexed like the sources of the whole job"
         self._stages[stage.name] = stage
         return stage.name
@@ -96,6 +100,7 @@ class GraphBuilder:
         sort_values: bool = False,
         tasks: int = 0,
         samples_input: bool = False,
+        keeps_order: bool = False,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
@@ -104,6 +109,7 @@ class GraphBuilder:
         A key's values are ordered by parent, then by the task that emitted them. `combine`, `partition` and
         `sort_values` are as in Step. `tasks` defaults to the run's number of reducers. `samples_input` says that the
         only parent reads all of the job's input in one way, so that the submitter can sample it for TotalOrder().
+        `keeps_order` says that the parents partition their batches by range, so the output must not be regrouped.
         """
         is_sorted = isinstance(partition, TotalOrder)
         if reduce is None or tasks < 0 or (tasks and is_sorted):
@@ -120,6 +126,7 @@ class GraphBuilder:
             tasks=tasks,
             is_sorted=is_sorted,
             samples_input=is_sorted and samples_input,
+            keeps_order=keeps_order,
             label=label or label_of(reduce),
         )
         return self.add(stage)
@@ -127,6 +134,10 @@ class GraphBuilder:
     def write(self, stage: str, output: str = MAIN_OUTPUT, format: OutputFormat | str = "text") -> None:
         """Write the pairs of a stage to an output. Several stages may write the same output, in the same format."""
         self._check_known(f"output {output}", [stage])
+        if self._stages[stage].stores_batches:
+            raise SpecError(
+                f"output {output!r}: found stage {stage}, which gives partitions, allowed: records or batches"
+            )
         resolved = output_format(format)
         earlier = self._formats.setdefault(output, resolved)
         if not output or (earlier is not resolved and earlier != resolved):
@@ -148,7 +159,9 @@ class GraphBuilder:
             uses.update((*stage.parents, *stage.broadcasts))
         stages: _Stages = {}
         for stage in self._stages.values():
-            if stage.is_reduce:
+            if gives_of(stage.function) == "batches" and uses[stage.name] > 1:
+                raise SpecError(f"stage {stage.name}: found several uses of its batches, allowed: one output")
+            if stage.is_reduce and takes_of(stage.function) != "stored":
                 parents = tuple(_feed(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
                 stage = replace(stage, parents=parents)
             stages[stage.name] = stage
@@ -157,6 +170,20 @@ class GraphBuilder:
                 name = _add_copy(stages, name, forward)
             stages[name] = replace(stages[name], output=output)
         return stages.values()
+
+    def _check_kinds(self, stage: Stage) -> None:
+        """Raise SpecError unless a stage takes what its parents give."""
+        takes = takes_of(stage.function)
+        if takes == "stored":
+            functions = stage.functions
+            if stage.sources or stage.is_sorted or stage.sort_values or functions.combine or functions.partition:
+                raise SpecError(f"stage {stage.name}: found a source or an option for pairs, allowed: stored batches")
+        for name in (*stage.parents, *stage.broadcasts):
+            parent = self._stages[name]
+            gives = gives_of(parent.function)
+            if gives == "batches" or (name in stage.parents and parent.stores_batches != (takes == "stored")):
+                found = f"a function that takes {takes!r} after {name}, which gives {gives!r}"
+                raise SpecError(f"stage {stage.name}: found {found}, allowed: 'stored' after 'partitioned', or pairs")
 
     def _check_known(self, reader: str, names: Sequence[str]) -> None:
         for name in names:

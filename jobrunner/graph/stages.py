@@ -11,7 +11,7 @@ from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.textual.text import Text
-from jobrunner.functions.decorators import has_slot_setup, is_batch, takes_blocks, user_functions
+from jobrunner.functions.decorators import gives_of, has_slot_setup, is_batch, takes_blocks, user_functions
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
@@ -88,12 +88,25 @@ class Stage(msgspec.Struct, frozen=True):
     tasks: int = 0  # Of a reduce stage. 0 means the run's number of reducers.
     is_sorted: bool = False  # Of a reduce stage: its keys are in order across all tasks, as with TotalOrder().
     samples_input: bool = False  # Of a sorted stage: the submitter chooses its key ranges, which saves three stages.
+    keeps_order: bool = False  # Of a reduce stage: its parents have partitioned their batches by range.
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
 
     @property
     def is_reduce(self) -> bool:
         return self.functions.map is None
+
+    @property
+    def function(self) -> object:
+        """The function that turns the stage's input into its output."""
+        if self.is_reduce:
+            return self.functions.reduce
+        return self.functions.map
+
+    @property
+    def stores_batches(self) -> bool:
+        """True if later stages read record batches from it, and not pairs."""
+        return gives_of(self.function) == "partitioned"
 
     @property
     def has_builtin_reducer(self) -> bool:
@@ -103,7 +116,7 @@ class Stage(msgspec.Struct, frozen=True):
     @property
     def has_partitioner(self) -> bool:
         """True for a reduce stage whose keys are assigned to its tasks by a function or by range."""
-        return self.is_reduce and (self.is_sorted or self.functions.partition is not None)
+        return self.is_reduce and (self.is_sorted or self.keeps_order or self.functions.partition is not None)
 
 
 class JobGraph(msgspec.Struct, frozen=True, kw_only=True):

@@ -277,6 +277,8 @@ def _stage_plans(
 ) -> list[StagePlan]:
     """Add to each stage what workers need to run it."""
     shuffles: dict[str, ShufflePlan] = {}
+    readers = dict[str, int]()  # For each source of a shuffle edge, the number of tasks that read it.
+    maps = {stage.name for stage in graph.stages if not stage.is_reduce}
     for stage, spec in zip(graph.stages, specs, strict=True):
         if spec.tasks > settings.limits.tasks_max:
             allowed = f"at most {settings.limits.tasks_max} (limits.tasks_max)"
@@ -296,18 +298,28 @@ def _stage_plans(
             is_in_memory=is_in_memory,
         )
         if stage.is_reduce:  # Its parents partition their output for it.
-            shuffles |= dict.fromkeys(stage.parents, shuffles[stage.name])
+            shuffles |= dict.fromkeys(maps.intersection(stage.parents), shuffles[stage.name])
+            readers |= dict.fromkeys(stage.parents, spec.tasks)
     plans = []
     parts = Counter[str]()
-    for spec in specs:
+    for stage, spec in zip(graph.stages, specs, strict=True):
         first_partition = 0
         first_part = 0
         if spec.final:
             first_partition = parts.total()
             first_part = parts[spec.output]
             parts[spec.output] += spec.tasks
-        shuffle = shuffles[spec.name]
-        plans.append(StagePlan(**asdict(spec), shuffle=shuffle, first_partition=first_partition, first_part=first_part))
+        batch_partitions = 0
+        if stage.stores_batches:
+            batch_partitions = readers.get(stage.name, 1)
+        plan = StagePlan(
+            **asdict(spec),
+            shuffle=shuffles[spec.name],
+            first_partition=first_partition,
+            first_part=first_part,
+            batch_partitions=batch_partitions,
+        )
+        plans.append(plan)
     return plans
 
 

@@ -135,6 +135,8 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     side_partitions: int = 0
     # If nonzero, the stage stores the rows of all outputs for a side stage, by partition directory. See the setting.
     regroup_bytes: int = 0
+    # If nonzero, its block files hold record batches instead of pairs, in this many partitions.
+    batch_partitions: int = 0
 
     @property
     def has_results(self) -> bool:
@@ -142,10 +144,12 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
         return self.final or self.regroup_bytes > 0
 
     @property
-    def first_side_partition(self) -> int:
-        """The number of partitions in the stage's block files that precede those for its side stage."""
-        if self.regroup_bytes:
+    def output_partitions(self) -> int:
+        """The number of partitions in the stage's block files, before those for its side stage."""
+        if self.has_results:
             return 0
+        if self.batch_partitions:
+            return self.batch_partitions
         if self.kind is TaskKind.REDUCE:
             return 1
         return self.shuffle.reducers

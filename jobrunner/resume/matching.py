@@ -30,6 +30,7 @@ from jobrunner.protocol.worker import OutputDone
 from jobrunner.resume.records import (
     JOURNAL,
     POSITION,
+    TASK_COUNT,
     Environment,
     FinishedTask,
     Run,
@@ -119,6 +120,10 @@ def _split_of(run: Run, stage: StagePlan, partition: int) -> list[FileRange]:
     if not stage.reads_splits:
         return []
     return run.splits[stage.first_split + partition]
+
+
+def _tasks_of(run: Run, name: str) -> int:
+    return next(stage.tasks for stage in run.stages if stage.name == name)
 
 
 def _source_of(run: Run, stage: StagePlan, partition: int) -> int | None:
@@ -294,6 +299,9 @@ class _Matcher:
             return "the job's classes changed"
         if POSITION in record.reads and record.report.attempt.partition != partition:
             return "they depend on their task number, which changed"
+        name = record.report.attempt.stage
+        if TASK_COUNT in record.reads and _tasks_of(earlier, name) != _tasks_of(self._run, name):
+            return "they depend on the number of tasks, which changed"
         if task.is_complete:
             return ""
         return "their output was deleted to free space"

@@ -22,6 +22,7 @@ ALL_PARAMETERS = "the parameters"
 BAD_RECORD_POLICY = "the policy for bad records"
 SEEDS = ("the seed of `random`", "the seed of `numpy.random`")  # In the order of `JobPlan.seeds`.
 POSITION = "the task's number"
+TASK_COUNT = "the number of tasks"
 
 
 class Record(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -62,7 +63,7 @@ class FinishedTask(Record, frozen=True):
     block: str = ""  # The name of its block file, unless it wrote none.
     parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
     input: str = ""  # A hash of the ordered digests of the map output that it read.
-    reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION.
+    reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION and TASK_COUNT.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
     doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.

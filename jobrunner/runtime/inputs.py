@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, cast
+from typing import Any, BinaryIO, NoReturn, Protocol, cast
 
 import msgspec
 import pyarrow as pa
@@ -12,7 +12,7 @@ import pyarrow as pa
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.registry import committer_for
-from jobrunner.errors import TaskError
+from jobrunner.errors import Fatal, TaskError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.formats.limit import RecordBudget
@@ -20,11 +20,12 @@ from jobrunner.formats.outputs import PartWriter, writing
 from jobrunner.formats.values.batches import NoColumns, batches_of
 from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.formats.values.spool import Workspace
-from jobrunner.functions.context import SharedSplit, SplitInfo, Task
+from jobrunner.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.runs import Run
+from jobrunner.shuffle.files.stored import StoredRuns
 from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
@@ -130,8 +131,9 @@ class StepOutput:
 
     bytes = 0
 
-    def __init__(self, runs: Sequence[Run], bad: BadRecords) -> None:
-        self._runs = runs
+    def __init__(self, fetched: "FetchedInput", bad: BadRecords) -> None:
+        self._runs = fetched.runs
+        self.stored = fetched.stored
         self.bad = bad
 
     def records(self) -> Iterator[RecordReader]:
@@ -181,29 +183,49 @@ def _pair_batches(pairs: list[tuple[object, object]]) -> Iterator[pa.RecordBatch
         raise TaskError(f"{reason}; remove @batch from the map function to process them individually") from error
 
 
-def fetch_input(run: ipc.ExecuteAttempt, limits: ShufflePlan, task: Task, *, first_partition: int = 0) -> FetchedRuns:
+class FetchedInput(msgspec.Struct, frozen=True):
+    """The input of an attempt over its one-to-one or shuffle edges, which carry either pairs or batches."""
+
+    runs: list[Run]
+    stored: list[StoredBatches]  # One for each edge.
+    input_digest: int  # Over all edges, including broadcasts.
+
+
+def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, task: Task) -> FetchedInput:
     """Fetch the map output of all edges of an attempt into memory and its scratch directory.
 
     The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
-    runs of broadcast edges go to `task.broadcasts` instead. Over a shuffle edge, task N reads partition
-    `first_partition + N`. Raise LostOutput, Denied or OSError.
+    runs of broadcast edges go to `task.broadcasts` instead. Raise LostOutput, Denied or OSError.
     """
     edges = run.start.inputs
     if len(edges) > 1:
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
+    stage = plan.find_stage(run.start.attempt.stage)
+    is_side = stage is not None and stage.is_side
+    first_partition = 0
+    if is_side:
+        first_partition = plan.stage(edges[0].stage).output_partitions
     runs = list[Run]()
+    stored = list[StoredBatches]()
     digests = []
     size = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
         fetched = _fetch_edge(run, edge, outputs, limits, task.progress, first_partition)
         digests.append(fetched.input_digest)
         size += fetched.bytes
-        if edge.is_broadcast:
+        source = plan.find_stage(edge.stage)
+        has_batches = source is not None and source.batch_partitions > 0 and not is_side
+        if edge.is_broadcast and has_batches:
+            task.broadcasts[edge.stage] = partial(_refuse_pairs, edge.stage)
+            task.stored_broadcasts[edge.stage] = StoredRuns(fetched.runs, task.progress)
+        elif edge.is_broadcast:
             task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
+        elif has_batches:
+            stored.append(StoredRuns(fetched.runs, task.progress))
         else:
             runs += fetched.runs
     stopwatch.moved("fetch", size)
-    return FetchedRuns(runs, combine_digests(digests), size)
+    return FetchedInput(runs, stored, combine_digests(digests))
 
 
 def _fetch_edge(
@@ -233,6 +255,10 @@ def _fetch_edge(
         scratch=Path(run.scratch),
         progress=progress,
     )
+
+
+def _refuse_pairs(stage: str) -> NoReturn:
+    raise Fatal(f"broadcast: found {stage!r}, which stores batches, allowed: a stage that stores pairs")
 
 
 def _read_pairs(runs: Sequence[Run], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:

@@ -34,6 +34,7 @@ from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
+from jobrunner.runtime.results import store_batches
 from jobrunner.runtime.user_code import (
     ProgressMeter,
     RecordCursor,
@@ -82,6 +83,8 @@ def run_map(
             mapper = MapRunner(records, prepare_map(code), task)
             if stage.has_results:
                 done = _map_to_output(run, plan, mapper, input_digest, storage)
+            elif stage.batch_partitions:
+                done = store_batches(run, plan, task, mapper.write_batches, input_digest, mapper.tally)
             else:
                 done = _map_to_blocks(run, plan, stage.shuffle, code, mapper, input_digest)
         stopwatch.moved("read", records.bytes)
@@ -102,13 +105,13 @@ def _open_input(
     bad = BadRecords(plan.input)
     if not run.outputs:
         return storage.open_split(plan, task, bad), 0
-    fetched = fetch_input(run, stage.shuffle, task)
+    fetched = fetch_input(run, plan, stage.shuffle, task)
     on_fetched()
     stopwatch.switch("map")
     if stage.reads_splits:
         records = storage.open_split(plan, task, bad)
     else:
-        records = StepOutput(fetched.runs, bad)
+        records = StepOutput(fetched, bad)
     return records, fetched.input_digest
 
 
@@ -223,9 +226,15 @@ class MapRunner:
                 self._written += outputs.write_columns(self.tables())
             elif self.function.batch:
                 self._written += outputs.write_tables(self.tables())
+            elif self.function.gives == "batches":
+                self._written += outputs.write_batches(self.results())
             else:
-                records = outputs.write(self._meter.watch(self.results()))
-                self._written = max(0, records - self._meter.count)  # The meter counts a RowBatch as one.
+                outputs.write(self._meter.watch(self.results()))
+
+    def write_batches(self, add: Callable[[Iterable[Any]], int], side: SidePartitions) -> None:
+        with self.locate_errors():
+            self._written += add(self.results())
+        side.named.write_reserved(BAD_RECORDS, self.bad.rows())
 
     def results(self) -> Iterator[Any]:
         """Yield the results of setup(), of the function for each record, and of close().
@@ -304,10 +313,13 @@ class MapRunner:
 
     def _map_split(self) -> Iterator[Iterable[Any]]:
         """Call a whole-split function with all records of the split, or with the stream that it asks for."""
-        stream = self.function.stream
-        if stream == "rows":
+        takes = self.function.takes
+        items: Iterable[object]
+        if takes == "rows":
             items = self._rows()
-        elif stream == "batches":
+        elif takes == "stored":
+            items = cast(StepOutput, self._input).stored
+        elif takes == "batches":
             items = self._batches()
         else:
             items = read_once(self._steps())

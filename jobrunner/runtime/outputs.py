@@ -26,7 +26,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.errors import Fatal
 from jobrunner.formats.bad_records import KeptRecordFormat
-from jobrunner.formats.outputs import BadOutput, PartWriter, RowBatch, describe, writing_rows
+from jobrunner.formats.outputs import BadOutput, PartWriter, describe, writing_rows
 from jobrunner.formats.registry import row_output
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
@@ -190,19 +190,25 @@ class FinalOutputs:
     # --- the result ---
 
     def write(self, results: Iterable[Any]) -> int:
-        """Write pairs, rows or RowBatches, and return the number of records. The first item decides which they are."""
+        """Write pairs or rows, and return the number of records. The first item decides which they are."""
         rest = iter(results)
         first = next(rest, _NOTHING)
         if first is _NOTHING:
             return self._write_nothing()
         items: Iterator[Any] = chain((first,), rest)
-        if type(first) is RowBatch:
-            return self._write_rows(lambda buffer: buffer.add_tables(one.batch for one in items))
         if is_row(first) or (self._expects_rows and not is_pair(first)):
             return self._write_rows(lambda buffer: buffer.add_all(items))
         with self.writing_pairs() as writer:
             writer.write_pairs(items)
         return writer.records
+
+    def write_batches(self, batches: Iterable[pa.RecordBatch]) -> int:
+        """Write the rows of record batches, whatever their columns, and return their number."""
+        rest = iter(batches)
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+        return self._write_rows(lambda buffer: buffer.add_tables(chain((first,), rest)))
 
     def write_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
         """Write the results of a batch function, and return the number of their rows."""

@@ -7,27 +7,29 @@
 All input is fetched before user code runs, so lost map output is detected before any work is wasted.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
-from jobrunner.functions.decorators import takes_task
+from jobrunner.functions.decorators import gives_of, takes_of, takes_task
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue, BuiltinReducer
-from jobrunner.functions.user_function import BadPair, function_name
+from jobrunner.functions.user_function import BadPair, function_name, prepare_function
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
-from jobrunner.runtime.inputs import FILES, TaskStorage, fetch_input
+from jobrunner.runtime.inputs import FILES, FetchedInput, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
+from jobrunner.runtime.results import store_batches
 from jobrunner.runtime.user_code import ProgressMeter, StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.shuffle.files.blocks import block_path
 from jobrunner.shuffle.files.merge import merge_all
@@ -35,7 +37,6 @@ from jobrunner.shuffle.files.runs import Run
 from jobrunner.shuffle.kernels.columns import plain_cells, plain_columns
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
 from jobrunner.shuffle.map_side.writer import NO_ROWS, MapOutputWriter, write_block
-from jobrunner.shuffle.reduce_side.fetch import FetchedRuns
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows, reduce_tables
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.notes import AttemptNotes, empty_tally
@@ -56,8 +57,7 @@ def _write_side_partition(
 ) -> OutputDone | MapDone:
     """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
-    parent = plan.stage(stage.edges[0].source)
-    fetched = fetch_input(run, stage.shuffle, task, first_partition=parent.first_side_partition)
+    fetched = fetch_input(run, plan, stage.shuffle, task)
     on_fetched()
     stopwatch.switch("reduce")
     with open_outputs(plan, run, task, storage) as outputs:
@@ -87,13 +87,15 @@ def run_reduce(
         if plan.stage(run.start.attempt.stage).is_side:
             with running(task):  # A custom format may use task() and param().
                 return _write_side_partition(run, plan, task, on_fetched, storage)
-        fetched = fetch_input(run, _limits(plan, run), task)
+        fetched = fetch_input(run, plan, _limits(plan, run), task)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
         on_fetched()
         with running(task):
             if plan.stage(run.start.attempt.stage).has_results:
                 return _reduce_to_output(run, plan, code, task, fetched, storage)
+            if plan.stage(run.start.attempt.stage).batch_partitions:
+                return _reduce_to_batches(run, plan, code, task, fetched)
             return _reduce_to_block(run, plan, code, task, fetched, scratch)
     finally:
         empty_directory(run.scratch)
@@ -118,7 +120,7 @@ def run_merge(
     assert isinstance(code.reduce, BuiltinReducer)
     stopwatch.begin("fetch")
     try:
-        fetched = fetch_input(run, _limits(plan, run), task)
+        fetched = fetch_input(run, plan, _limits(plan, run), task)
         failpoint("merge.fetched")
         on_fetched()
         stopwatch.switch("merge")
@@ -167,7 +169,12 @@ class _RowCounter:
 
 
 def _reduce_to_output(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, task: Task, fetched: FetchedRuns, storage: TaskStorage
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    task: Task,
+    fetched: FetchedInput,
+    storage: TaskStorage,
 ) -> OutputDone | MapDone:
     limits = _limits(plan, run)
     scratch = Path(run.scratch)
@@ -182,14 +189,39 @@ def _reduce_to_output(
                 records = _write_rows(outputs, reduce_rows(runs, code.reduce, limits, scratch))
             elif takes_task(code.reduce):
                 records = outputs.write_columns(reduce_tables(runs, code.reduce, limits, scratch))
+            elif gives_of(code.reduce) == "batches":
+                results = _results(fetched, code, task, limits, scratch, groups)
+                records = outputs.write_batches(ProgressMeter(task.progress).watch(results))
             else:
-                results = reduce_partition(runs, code.reduce, limits, scratch, groups)
+                results = _results(fetched, code, task, limits, scratch, groups)
                 records = outputs.write(ProgressMeter(task.progress).watch(results))
         return outputs.finish(fetched.input_digest, lambda: _tally(task, records))
 
 
+def _results(
+    fetched: FetchedInput, code: StageFunctions, task: Task, limits: ShufflePlan, scratch: Path, groups: Groups
+) -> Iterator[Any]:
+    if takes_of(code.reduce) == "stored":
+        results: Iterable[Any] = prepare_function(code.reduce).call(fetched.stored)
+        return iter(results)
+    return reduce_partition(_watched(fetched.runs, task), code.reduce, limits, scratch, groups)
+
+
+def _reduce_to_batches(
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, task: Task, fetched: FetchedInput
+) -> MapDone:
+    output = _RowCounter()
+    groups = Groups(StepTimer(task.progress))
+
+    def fill(add: Callable[[Iterable[Any]], int], side: SidePartitions) -> None:
+        with _name_key_in_errors(groups):
+            output.rows = add(_results(fetched, code, task, _limits(plan, run), Path(run.scratch), groups))
+
+    return store_batches(run, plan, task, fill, fetched.input_digest, lambda: _tally(task, output.rows))
+
+
 def _reduce_to_block(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, task: Task, fetched: FetchedRuns, scratch: Path
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, task: Task, fetched: FetchedInput, scratch: Path
 ) -> MapDone:
     """Write the output for the next step: a block file with one partition, ordered by key."""
     attempt = run.start.attempt
@@ -224,7 +256,7 @@ def _reduce_to_block(
             if takes_task(code.reduce):
                 output.rows = sum(map(writer.add_table, reduce_tables(runs, code.reduce, limits, scratch)))
             else:
-                output.rows = writer.add(reduce_partition(runs, code.reduce, limits, scratch, groups), task.progress)
+                output.rows = writer.add(_results(fetched, code, task, limits, scratch, groups), task.progress)
             side_partitions, has_side_rows = side.partitions()
             if writer.empty and not has_side_rows:
                 summary = NO_ROWS

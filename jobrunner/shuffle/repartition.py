@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.functions.context import task
-from jobrunner.functions.decorators import streams
+from jobrunner.functions.decorators import stage_function
 from jobrunner.functions.total_order import CUT_BYTES_MAX, cut_points
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ _TASK_KEYS = 512  # A sample has between this many keys and twice as many, unles
 _STAGE_KEYS = 8_192
 
 
-@streams("rows")
+@stage_function("rows", "records")
 class ForwardRows(msgspec.Struct, frozen=True):
     """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
 
@@ -34,7 +34,7 @@ class ForwardRows(msgspec.Struct, frozen=True):
         return batches
 
 
-@streams("rows")
+@stage_function("rows", "records")
 class SampleKeys(msgspec.Struct, frozen=True):
     """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
 
@@ -60,7 +60,7 @@ class SampleKeys(msgspec.Struct, frozen=True):
         yield from ((key, stride) for key in sample)
 
 
-@streams("groups")
+@stage_function("groups", "records")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
     sample: list[bytes] = []

@@ -29,8 +29,9 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
 # of them, because a process that is reused can remember a value from an earlier task.
 asked: set[str] = set()
-ALL = "*"  # This entry of `asked` and the next are not valid names.
+ALL = "*"  # This entry of `asked` and the next two are not valid names.
 TASK_NUMBER = "#"
+TASK_COUNT = "##"
 _ASKED_MAX = 2_000
 
 

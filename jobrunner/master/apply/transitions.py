@@ -20,7 +20,7 @@ from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
-from jobrunner.protocol.client import AttemptInfo, JobError
+from jobrunner.protocol.client import AttemptInfo, EdgeKind, JobError
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
@@ -366,13 +366,20 @@ def _record_output(
     job.workers_used[owner] = None
     if not is_counted:
         _count(state, job, stage, owner, item)
-        if item.weights is not None and stage.spec.kind == TaskKind.MAP:
+        if item.weights is not None and _is_partitioned(job, stage):
             stage.sizes = stage.sizes or PartitionSizes()
             stage.sizes.add(item.weights, item.bytes)
     _check_suspicions(state, job, stage)
     if stage.complete and stage.spec.kind == TaskKind.MAP and not job.ended:
         job.split_skewed(stage)
     return True
+
+
+def _is_partitioned(job: JobRecord, stage: Stage) -> bool:
+    """Return whether the sizes of a stage's partitions matter: it is a map stage, or a reduce stage that shuffles."""
+    if stage.spec.kind != TaskKind.REDUCE:
+        return stage.spec.kind == TaskKind.MAP
+    return any(kind == EdgeKind.SHUFFLE and not one.spec.is_side for one, kind in job.edges_from(stage.spec.name))
 
 
 # --- commit tasks ----------------------------------------------------------------------------------------------------

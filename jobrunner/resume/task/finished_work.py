@@ -494,10 +494,12 @@ def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
     reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
     if any(drawn) or params.TASK_NUMBER in asked or has_side_partitions:  # The number selects the side partition.
         reads.append(records.POSITION)
+    if params.TASK_COUNT in asked:
+        reads.append(records.TASK_COUNT)
     if params.ALL in asked or len(asked) > _READS_MAX:
         reads.append(records.ALL_PARAMETERS)
     else:
-        reads += [records.parameter(name) for name in asked if name != params.TASK_NUMBER]
+        reads += [records.parameter(name) for name in asked - {params.TASK_NUMBER, params.TASK_COUNT}]
     if "input.bad_records" in done.counters:
         reads.append(records.BAD_RECORD_POLICY)
     return tuple(reads)

@@ -3,7 +3,7 @@
     magic (8) │ partition 0: Arrow IPC stream │ partition 1 ... │ index: msgpack │ trailer
     trailer: index offset u64, index length u32, crc32 of index u32, magic (8), little-endian
 
-Each partition is stably sorted by key. An empty partition has length 0.
+A partition holds pairs, stably sorted by key, or record batches (see `stored.py`). An empty partition has length 0.
 
 A file is written under a temporary name and then renamed, so a file with its final name is complete. It is not synced,
 so a power failure can corrupt it. The index and partitions have checksums, and the map is rerun if one does not match.
@@ -85,7 +85,7 @@ class PartitionFile:
         self.checksums: list[int] = []
         self.peaks: list[int] = []
         self._file: BinaryIO = open_named(path)
-        self._position = self._file.write(_MAGIC)
+        self.position = self._file.write(_MAGIC)
         self._checksum = 0
         self._finished = False
 
@@ -100,18 +100,18 @@ class PartitionFile:
             self.path.unlink(missing_ok=True)
 
     def begin(self) -> None:
-        self.offsets.append(self._position)
+        self.offsets.append(self.position)
         self._checksum = 0
 
     def write(self, data: "bytes | memoryview") -> int:
         self._checksum = crc32(data, self._checksum)
         count = self._file.write(data)
-        self._position += count
+        self.position += count
         return count
 
     def end(self, rows: int, *, peak: int = 0) -> None:
         self.peaks.append(peak)
-        self.lengths.append(self._position - self.offsets[-1])
+        self.lengths.append(self.position - self.offsets[-1])
         self.rows.append(rows)
         self.checksums.append(self._checksum)
 
@@ -120,6 +120,10 @@ class PartitionFile:
 
     def flush(self) -> None:
         pass
+
+    def close(self) -> None:
+        """Close the file, which can then be read until the `with` block ends."""
+        self._file.close()
 
     def finish(self) -> None:
         """Close and keep the file. Used for spills, which only this process reads."""
@@ -151,7 +155,7 @@ class PartitionFile:
             peaks=self.peaks,
             notes=notes,
         )
-        size = self._position + self._file.write(_encode_index(index, self._position))
+        size = self.position + self._file.write(_encode_index(index, self.position))
         self._file.close()
         failpoint("map.block.temp")
         os.replace(self.path, path)

@@ -14,13 +14,14 @@ import pyarrow as pa
 
 from jobrunner.encoding.arrow import Integers
 from jobrunner.errors import CorruptData
-from jobrunner.shuffle.files.blocks import PartitionFile
+from jobrunner.shuffle.files.blocks import PartitionFile, read_range
 from jobrunner.shuffle.kernels.columns import concat_rows, cut_rows, rows_bytes
 from jobrunner.shuffle.kernels.sorting import sorted_chunks
 from jobrunner.spec.plan_values import ShufflePlan
 
 _SAMPLED_BYTES = 1 << 18  # Smaller batches are always compressed.
 _SAMPLE_BYTES = 1 << 14
+_MAPPED_BYTES = 1 << 24  # Read from one mapping of a file, up to the end of a stream.
 
 
 class Run(Protocol):
@@ -62,12 +63,23 @@ class BytesRun:
     source: str
     peak: int = 0
 
+    @property
+    def length(self) -> int:
+        return len(self.data)
+
     def batches(self) -> Iterator[pa.RecordBatch]:
-        return _read_batches(pa.py_buffer(self.data), self.source)
+        return _read_batches(pa.BufferReader(pa.py_buffer(self.data)), self.length, self.source)
+
+    def read(self) -> bytes:
+        return bytes(self.data)
+
+    def cut_at(self, position: int) -> tuple["BytesRun", "BytesRun"]:
+        data = memoryview(self.data)
+        return BytesRun(data[:position], self.source), BytesRun(data[position:], self.source)
 
 
 class FileRun(msgspec.Struct, frozen=True):
-    """An IPC stream in a file range, memory-mapped while it is read. Its checksum has already been verified."""
+    """IPC streams in a file range, memory-mapped while they are read. Their checksum has already been verified."""
 
     path: Path
     offset: int
@@ -75,18 +87,27 @@ class FileRun(msgspec.Struct, frozen=True):
     peak: int = 0
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        if not self.length:
-            return
-        with pa.memory_map(str(self.path), "r") as mapped:
-            mapped.seek(self.offset)
-            yield from _read_batches(mapped.read_buffer(self.length), str(self.path))
+        position = 0
+        while position < self.length:  # Pages stay resident as long as their mapping does, so use several.
+            with pa.memory_map(str(self.path), "r") as mapped:
+                mapped.seek(self.offset + position)
+                source = pa.BufferReader(mapped.read_buffer(self.length - position))
+            yield from _read_batches(source, min(self.length - position, _MAPPED_BYTES), str(self.path))
+            position += source.tell()
+
+    def read(self) -> bytes:
+        return b"".join(read_range(self.path, self.offset, self.length))
+
+    def cut_at(self, position: int) -> tuple["FileRun", "FileRun"]:
+        rest = FileRun(self.path, self.offset + position, self.length - position)
+        return FileRun(self.path, self.offset, position), rest
 
 
-def _read_batches(buffer: pa.Buffer, name: str) -> Iterator[pa.RecordBatch]:
-    source = pa.BufferReader(buffer)
+def _read_batches(source: pa.BufferReader, end: int, name: str) -> Iterator[pa.RecordBatch]:
+    """Yield the batches of the streams that start before position `end`."""
     options = pa.ipc.IpcReadOptions(use_threads=False)
     try:
-        while source.tell() < buffer.size:
+        while source.tell() < end:
             for batch in pa.ipc.open_stream(source, options=options):
                 if len(batch):
                     yield batch
@@ -107,9 +128,8 @@ def write_partition(file: PartitionFile, batches: Iterable[pa.RecordBatch], limi
     count = 0
     peak = 0
     for batch in even_batches(batches, limits):
-        wanted = None
-        if limits.compression in ("lz4", "zstd") and _shrinks(batch, limits):
-            wanted = limits.compression
+        size = rows_bytes(batch)
+        wanted = codec_for(batch, size, limits)
         if writer is None or wanted != codec or batch.schema != schema:
             if writer is not None:
                 writer.close()
@@ -119,17 +139,22 @@ def write_partition(file: PartitionFile, batches: Iterable[pa.RecordBatch], limi
             writer = pa.ipc.new_stream(file, schema, options=options)
         writer.write_batch(batch)
         count += len(batch)
-        peak = max(peak, rows_bytes(batch))
+        peak = max(peak, size)
     if writer is not None:
         writer.close()
     file.end(count, peak=peak)
     return count
 
 
+def codec_for(batch: pa.RecordBatch, size: int, limits: ShufflePlan) -> str | None:
+    """Return the compression for a batch of `size` bytes, or None to store it as it is."""
+    if limits.compression != "none" and (size < _SAMPLED_BYTES or _shrinks(batch, limits)):
+        return limits.compression
+    return None
+
+
 def _shrinks(batch: pa.RecordBatch, limits: ShufflePlan) -> bool:
     """Estimate from a sample whether compression saves at least 20%, the minimum that is worth the CPU time."""
-    if batch.nbytes < _SAMPLED_BYTES:
-        return True
     size = 0
     packed = 0
     for column in batch.columns:

@@ -169,9 +169,7 @@ def fetch_runs(
 
 def _size_of(run: Run) -> int:
     assert isinstance(run, BytesRun | FileRun)
-    if isinstance(run, FileRun):
-        return run.length
-    return len(run.data)
+    return run.length
 
 
 def _raise_lost(fetch: Fetch) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.functions.decorators import stream_of
+from jobrunner.functions.decorators import takes_of
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
 from jobrunner.functions.user_function import UserFunction, prepare_function
 from jobrunner.shuffle.files.merge import fold_batches, merge_all, sort_group
@@ -42,7 +42,7 @@ def reduce_partition(
         sorter = partial(sort_group, limits, scratch)
     groups = groups or Groups()
     batches = merge_all(runs, limits, scratch)
-    if stream_of(reducer) == "groups":
+    if takes_of(reducer) == "groups":
         results: Iterable[Any] = function.call(groups.apply(_EACH_GROUP, batches, sorter))
         return iter(results)
     return function.around(groups.apply(function, batches, sorter))
