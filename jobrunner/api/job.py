@@ -322,7 +322,7 @@ class Job(FrontEnd):
             sources = ()
             parents = (last,)
         builder.write(last, format=main_format)
-        return builder.build()
+        return builder.build(expects_pairs=True)
 
     def _limits_of(self, step: Step, number: int, *, has_async: bool) -> CallLimits | None:
         """Return the limits on the map function of a step, or None if it has none. Steps are numbered from 1."""

@@ -61,6 +61,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     format: PlannedFormat = None
     sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
     is_trial: bool = False  # The job has a limit.
+    schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
 
 
 class AttemptFiles(Protocol):

@@ -18,7 +18,7 @@ from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.column_types import WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
+from jobrunner.spec.column_types import NO_PAIRS, WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
 from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile
 from jobrunner.storage.urls import shown_url
 
@@ -104,8 +104,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
         """The parts of all outputs."""
         return [*self.parts, *self.named_parts]
 
-    def format_of(self, part: Part) -> FormatEntry | None:
-        return next((entry for entry in self.formats if entry.output == part.output), None)
+    def format_of(self, output: str) -> FormatEntry | None:
+        return next((entry for entry in self.formats if entry.output == output), None)
 
     @property
     def files(self) -> list[Part]:
@@ -156,7 +156,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         plan.job,
         output=plan.output.url,
         if_exists=plan.output.if_exists,
-        winners=winners.winners,
+        winners=_without_columnless_parts(winners.winners, plan.output.formats),
         counters=winners.counters,
         inputs=plan.inputs,
         commit=plan.output.commit,
@@ -165,6 +165,21 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         limit=plan.output.limit,
         earlier_code=plan.output.earlier_code,
     )
+
+
+def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[FormatEntry]) -> list[Winner]:
+    """Omit the parts of an output that has neither records nor a schema, unless the job is one of pairs.
+
+    They have the columns `key` and `value`, and most readers refuse a file without any columns.
+    """
+    empty = {entry.output for entry in formats if not entry.expects_pairs}
+    for winner in winners:
+        empty -= {file.output for file in winner.files if file.records or file.schema != NO_PAIRS}
+    kept = []
+    for winner in winners:
+        files = [file for file in winner.files if file.output not in empty]
+        kept.append(msgspec.structs.replace(winner, files=files))
+    return kept
 
 
 def with_all_files(record: CommitRecord, read_listing: Callable[[Winner], bytes]) -> CommitRecord:

@@ -21,6 +21,7 @@ from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_di
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, SpecError
+from jobrunner.formats.lazy import pa, row_values
 from jobrunner.formats.outputs import OutputFormat, StoredPart
 from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
 from jobrunner.formats.textual.lines import split_lines
@@ -34,7 +35,6 @@ from jobrunner.storage.urls import canonical_url, compression_of, is_local, loca
 
 if TYPE_CHECKING:
     import fsspec
-    import pyarrow as pa
     import pyarrow.dataset as ds
 
 _READ_BYTES = 1 << 20
@@ -71,9 +71,29 @@ class Output(msgspec.Struct, frozen=True):
     def columns(self) -> list[str] | None:
         """The names of the fields in order, including partition columns, or None unless the output has rows."""
         types = self.manifest.columns_of(self.name)
-        if types is None:
+        if types is not None:
+            return list(types)
+        schema = self._planned_schema()  # Partitions without rows have no parts.
+        if schema is None:
             return None
-        return list(types)
+        return list(schema.names)
+
+    def _planned_schema(self) -> "pa.Schema | None":
+        """Return the schema of the rows if it was known before the job ran."""
+        entry = self.manifest.format_of(self.name)
+        if entry is None or not entry.schema:
+            return None
+        return row_values.decode_arrow_schema(entry.schema)
+
+    def _schema_without_records(self) -> "pa.Schema":
+        planned = self._planned_schema()
+        if planned is not None:
+            return planned
+        names = self.columns
+        entry = self.manifest.format_of(self.name)
+        if names is None and (entry is None or entry.expects_pairs):
+            names = ["key", "value"]
+        return pa.schema([(name, pa.string()) for name in names or ()])
 
     def path(self, part: Part) -> str:
         """Return the URL of a part."""
@@ -184,8 +204,7 @@ class Output(msgspec.Struct, frozen=True):
         if columns and not self._format().is_text:
             parts = parts or self.parts
         if not parts:
-            names = ("key", "value") if columns is None else columns
-            return pyarrow.dataset.dataset(pyarrow.table({name: pyarrow.array([], "string") for name in names}))
+            return pyarrow.dataset.dataset(pa.Table.from_batches([], self._schema_without_records()))
         url = self.url
         if is_local(url):
             url = f"file://{url}"
@@ -345,8 +364,6 @@ def _written_type(found: "pa.DataType", kind: ColumnType) -> "pa.DataType":
 
     Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
     """
-    import pyarrow as pa
-
     from jobrunner.formats.values.types import arrow_type
 
     if pa.types.is_struct(found):
@@ -462,7 +479,7 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
 
 def _format_of(manifest: Manifest, part: Part) -> OutputFormat:
     """Return the format that the manifest records for a part. Raises SpecError."""
-    entry = manifest.format_of(part)
+    entry = manifest.format_of(part.output)
     if entry is None:
         raise SpecError(f"{SUCCESS} records no format for {part.name}: pass it as open_output(url, format=...)")
     return stored_format(entry, part.name)
@@ -472,7 +489,7 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
     """Return False for a custom format, whose code is not run, and for the format of a newer version."""
     if part.output == BAD_RECORDS:
         return True
-    entry = manifest.format_of(part)
+    entry = manifest.format_of(part.output)
     if entry is None or entry.type not in BUILT_IN:
         return False
     try:

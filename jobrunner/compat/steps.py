@@ -261,7 +261,7 @@ def build_job(
         _require_text(step.properties)
         ignored += step.properties.check_unread()
     job = Job.from_graph(
-        builder.build(settings=settings),
+        builder.build(settings=settings, expects_pairs=True),
         name=name,
         files=[f"{path}#{shown}" for shown, path in files.files.items()],
         archives=[f"{path}#{shown}" for shown, path in files.archives.items()],

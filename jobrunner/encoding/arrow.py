@@ -6,7 +6,9 @@ that is not forked would pay for importing them.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from functools import cache, lru_cache
 from itertools import repeat
 from typing import Any, cast
@@ -27,6 +29,8 @@ NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
+_DECIMAL128_DIGITS = 38
+_EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
 _TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
@@ -72,6 +76,32 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
         raise pa.ArrowCapacityError(f"{ends[-1]} bytes in one column")
     data = pa.py_buffer(joined.encode("utf-8", "surrogatepass"))
     return pa.Array.from_buffers(pa.string(), len(values), [valid, pa.py_buffer(ends.astype(np.int32)), data])
+
+
+def decimal_column(values: Sequence[Decimal], kind: pa.DataType) -> pa.Array:
+    """Convert decimals to a column of a decimal type. Raises ArrowInvalid unless each value fits exactly."""
+    texts = text_column(list(map(str, values)))
+    _, ends, data = texts.buffers()
+    longest = np.diff(np.frombuffer(ends, np.int32)).max(initial=0)
+    has_letters = np.frombuffer(data, np.uint8).max(initial=0) > ord("9")  # An exponent, NaN or infinity.
+    # Arrow's parser is fastest, but it can wrap around if a number overflows when places are added.
+    if pa.types.is_decimal128(kind) and 0 <= kind.scale <= _DECIMAL128_DIGITS - longest and not has_letters:
+        with suppress(pa.ArrowInvalid):  # The message below names the value.
+            return texts.cast(kind)
+    numbers = [_unscaled(value, kind).to_bytes(kind.byte_width, "little", signed=True) for value in values]
+    return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(b"".join(numbers))])
+
+
+def _unscaled(value: Decimal, kind: pa.DataType) -> int:
+    """Return the integer that stands for a value in a decimal type. Raises ArrowInvalid."""
+    if not value:
+        return 0
+    if value.is_finite() and value.adjusted() < kind.precision - kind.scale:
+        scaled = value.scaleb(kind.scale, _EXACT)
+        number = int(scaled)
+        if number == scaled:
+            return number
+    raise pa.ArrowInvalid(f"{value!r:.100} does not fit the type {kind}")
 
 
 class NoPythonValue(ValueError):

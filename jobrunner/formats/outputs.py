@@ -109,6 +109,10 @@ class RowTexts(Protocol):
         """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
         ...
 
+    def declare(self, schema: pa.Schema) -> None:
+        """Include the types of fields that may never have a value."""
+        ...
+
     def encoded_types(self) -> str:
         """Return the original types of all fields so far, as JSON."""
         ...
@@ -176,6 +180,13 @@ class OutputFormat:
     def row_schema(self) -> pa.Schema | None:
         """Return the schema that all rows must fit, including partition columns, or None to infer it from the rows."""
         return None
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        """Return the schema to which rows are converted for `open_rows`, given one that is known before the job starts.
+
+        Both include the partition columns. Raise SpecError for a type that the format cannot store.
+        """
+        return schema
 
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
@@ -265,6 +276,17 @@ class PartitionedFormat(msgspec.Struct, OutputFormat, frozen=True, kw_only=True)
 def _read_with(reader: FileInputFormat, part: StoredPart) -> Iterator[Any]:
     with part.open() as stream:
         yield from read_whole(reader, stream, part.file, part.name)
+
+
+def refuse_durations(schema: pa.Schema, format_name: str) -> None:
+    """Raise BadOutput if a field has a duration at any depth."""
+    for field in schema:
+        if _has_duration(field.type):
+            raise BadOutput(f"field {field.name!r}: {format_name} has no type for a timedelta: use its total_seconds()")
+
+
+def _has_duration(kind: pa.DataType) -> bool:
+    return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
 
 
 def refuse_input_options(format: Any, *allowed: str) -> None:

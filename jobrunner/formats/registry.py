@@ -20,6 +20,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import FileInputFormat, InputFormat
+from jobrunner.formats.lazy import row_values
 from jobrunner.formats.outputs import BadOutput, OutputFormat
 from jobrunner.spec.plan_values import FormatEntry, OutputPlan
 from jobrunner.storage.partition_columns import check_partition_names
@@ -97,6 +98,20 @@ def row_output(plan: OutputPlan) -> OutputPlan:
     format = output_format("jsonl")
     extension = format.extension + plan.extension.removeprefix(plan.format.extension)
     return msgspec.structs.replace(plan, format=format, extension=extension)
+
+
+def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
+    """Return the plan of an output that receives batches of a serialized schema. Raises SpecError."""
+    from jobrunner.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
+
+    if not (plan.format.writes_rows() or plan.is_printed):
+        found = f"{type(plan.format).__name__}, which writes only (key, value) pairs"
+        raise SpecError(f"output_format: found {found}, allowed for rows: {ROW_FORMATS}")
+    try:
+        schema = written_schema(row_output(plan).format, row_values.decode_arrow_schema(given))
+    except BadOutput as error:
+        raise SpecError(f"output: {error.message}") from None
+    return msgspec.structs.replace(plan, schema=row_values.encode_arrow_schema(schema))
 
 
 def _resolve(key: str, value: object, kind: type) -> Any:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.lazy import pa, row_values
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, output_format
 from jobrunner.functions.decorators import gives_of, takes_of
@@ -52,6 +53,7 @@ class GraphBuilder:
         self._stages: _Stages = {}
         self._writes: list[tuple[str, str]] = []  # Pairs of stage and output.
         self._formats: dict[str, OutputFormat] = {}  # By output.
+        self._schemas: dict[str, str] = {}  # By output, serialized. "" if it is unknown.
 
     def add(self, stage: Stage) -> str:
         """Add any stage. `read`, `map` and `reduce` are shorter for the usual ones."""
@@ -131,8 +133,19 @@ class GraphBuilder:
         )
         return self.add(stage)
 
-    def write(self, stage: str, output: str = MAIN_OUTPUT, format: OutputFormat | str = "text") -> None:
-        """Write the pairs of a stage to an output. Several stages may write the same output, in the same format."""
+    def write(
+        self,
+        stage: str,
+        output: str = MAIN_OUTPUT,
+        format: OutputFormat | str = "text",
+        *,
+        schema: "pa.Schema | None" = None,
+    ) -> None:
+        """Write the results of a stage to an output. Several stages may write the same output, in the same format.
+
+        With `schema`, the stage gives record batches of exactly that schema. If all stages of the output have the same
+        one, the planner checks that the format can store it, and tasks write their batches as they arrive.
+        """
         self._check_known(f"output {output}", [stage])
         if self._stages[stage].stores_batches:
             raise SpecError(
@@ -143,14 +156,22 @@ class GraphBuilder:
         if not output or (earlier is not resolved and earlier != resolved):
             raise SpecError(f"output {output!r}: found format {resolved}, allowed: a name, and one format for each")
         self._writes.append((stage, output))
+        encoded = ""
+        if schema is not None:
+            encoded = row_values.encode_arrow_schema(row_values.plain_schema(schema))
+        if self._schemas.setdefault(output, encoded) != encoded:
+            self._schemas[output] = ""
 
-    def build(self, *, settings: Mapping[str, object] | None = None) -> JobGraph:
-        """Return the graph, with the stages that its shuffles need. For `settings`, see JobGraph."""
+    def build(self, *, settings: Mapping[str, object] | None = None, expects_pairs: bool = False) -> JobGraph:
+        """Return the graph, with the stages that its shuffles need. For the arguments, see JobGraph."""
         if MAIN_OUTPUT not in self._formats:
             raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")
         stages = _with_sampling(self._connected())
         outputs = {stage.output: self._formats[stage.output] for stage in stages if stage.output}
-        return JobGraph(stages=stages, outputs=outputs, settings=settings or {})
+        schemas = {output: schema for output, schema in self._schemas.items() if schema}
+        return JobGraph(
+            stages=stages, outputs=outputs, schemas=schemas, expects_pairs=expects_pairs, settings=settings or {}
+        )
 
     def _connected(self) -> Iterable[Stage]:
         """Return the stages, each of which now stores its output in the one form that its consumers read."""

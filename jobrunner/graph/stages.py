@@ -125,6 +125,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     stages: tuple[Stage, ...]  # In topological order, so the first one has sources.
     outputs: Mapping[str, OutputFormat]  # Those that stages write, including MAIN_OUTPUT.
     named_outputs: Mapping[str, OutputFormat] = {}  # Those that functions write with `named_output`.
+    schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
+    expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
     name: str = ""
     on_error: Literal["fail", "skip", "keep"] = "fail"
     resources: ResourceRequest = ResourceRequest()

@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import manifest_entry
+from jobrunner.formats.registry import manifest_entry, with_schema
 from jobrunner.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import Hash, StageName
@@ -30,6 +30,7 @@ from jobrunner.spec.plan_values import (
     DataHost,
     Extent,
     FileRange,
+    FormatEntry,
     InputFile,
     InputPlan,
     OutputPlan,
@@ -114,7 +115,7 @@ def build_plan(
         stages = _with_side_stages(graph, stages)
 
     outputs = _output_plans(request, formats, target, settings.output.compression)
-    entries = tuple(manifest_entry(name, format) for name, format in formats.items())
+    entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())
     large_blobs = {}
     if code.spools:
         large_blobs = {name: spool.hash for name, spool in code.spools.by_name.items()}
@@ -185,7 +186,15 @@ def _output_plans(
     if compression != "none" and not any(format.is_text for format in formats.values()):
         found = f"{compression} with {type(formats[MAIN_OUTPUT]).__name__}"
         raise SpecError(f"output.compression: found {found}, allowed: only with line-based formats")
-    return {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
+    plans = {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
+    for name, schema in request.graph.schemas.items():
+        plans[name] = with_schema(plans[name], schema)
+    return plans
+
+
+def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry:
+    entry = manifest_entry(name, output.format)
+    return replace(entry, schema=output.schema, expects_pairs=graph.expects_pairs)
 
 
 def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:

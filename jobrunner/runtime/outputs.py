@@ -248,7 +248,7 @@ class FinalOutputs:
 
     @property
     def _expects_rows(self) -> bool:
-        return is_row_schema(self._start.schema) or bool(self._output.format.rows_required())
+        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format.rows_required())
 
     @contextmanager
     def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
@@ -326,13 +326,15 @@ class FinalOutputs:
         """Return the plan with which the rows of an output are written. Raises BadOutput."""
         if name == BAD_RECORDS:
             format = KeptRecordFormat()
-            return msgspec.structs.replace(self._plan.output, format=format, extension=format.extension)
+            return msgspec.structs.replace(self._plan.output, format=format, extension=format.extension, schema="")
         return row_output(self._plan.outputs.get(name, self._plan.output))
 
     def _buffer(self, name: str, schema: str) -> RowBuffer:
-        format = self._row_output(name).format
+        output = self._row_output(name)
         bytes_max = self._stage.shuffle.buffer_bytes // (2 + len(self._plan.named_outputs))
-        buffer = RowBuffer(format, schema, workspace=_workspace(self._task), bytes_max=bytes_max)
+        buffer = RowBuffer(
+            output.format, schema, planned=output.schema, workspace=_workspace(self._task), bytes_max=bytes_max
+        )
         return self._storage.buffer_rows(self._plan, self._start, name, buffer)
 
     def _create(self, name: str, directory: str, extension: str) -> OutputWriter:

@@ -130,8 +130,8 @@ def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
         for family in _BY_SIZE:
             if one in family and other in family:
                 return max(one, other, key=family.index)
-        one = _widest(one)
-        other = _widest(other)
+        one = widest_type(one)
+        other = widest_type(other)
         if one == other:
             return one
         return _merge_scalars(one, other)
@@ -143,7 +143,7 @@ def merge_row_types(one: ColumnType, other: ColumnType) -> ColumnType | None:
     return None
 
 
-def _widest(kind: str) -> str:
+def widest_type(kind: str) -> str:
     """Return the type of the Python values of a sized type. Arrow infers precisions and units from each batch."""
     if found := _ARROW_DECIMAL.match(kind):
         return f"decimal {max(SCALE, int(found[1]))}"

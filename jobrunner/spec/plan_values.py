@@ -91,12 +91,14 @@ class InputPlan(InputSection, frozen=True):
         return "keep" in (self.bad_records, self.on_error)
 
 
-class FormatEntry(msgspec.Struct, frozen=True):
+class FormatEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     """An output's format, as the manifest records it."""
 
     output: str
     type: str
     options: str = "{}"  # A JSON object, in a string because any `name` or `path` key in a manifest denotes a file.
+    schema: str = ""  # As in OutputPlan.
+    expects_pairs: bool = True  # If false, an output without records does not get the columns `key` and `value`.
 
 
 class EarlierCode(msgspec.Struct, frozen=True):
@@ -136,6 +138,7 @@ class OutputPlan(PlanValue, frozen=True):
     is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
     limit: int = 0  # The job is a trial, which reads only this many records of each input.
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
+    schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.
 
 
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):

@@ -37,6 +37,7 @@ from jobrunner.planner.workloads import workloads_of
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.protocol.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
 from jobrunner.protocol.secret_masking import program_command
+from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.shipping.loading.importing import refuse_during_import
 from jobrunner.shipping.packing.pickling import pack_job, snapshot_of
 from jobrunner.spec.settings import Settings
@@ -248,6 +249,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
         format=graph.output_format,
         sources=tuple(others),
         is_trial=bool(request.limit),
+        schema=graph.schemas.get(MAIN_OUTPUT, ""),
     )
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)

@@ -4,8 +4,11 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from jobrunner import Job, Output, open_output
+import pyarrow as pa
+
+from jobrunner import Job, Output, batch, open_output
 from jobrunner.commit.registry import committer_for
+from jobrunner.graph.builder import GraphBuilder
 from jobrunner.launch.inline import LocalJob
 from jobrunner.planner.plan import decode_plan
 from jobrunner.protocol.worker import Winner, Winners
@@ -39,3 +42,16 @@ def run_locally(job: Job, directory: Path, source: str | list[str], name: str = 
     finally:
         committer.clean_up()
     return open_output(output)
+
+
+def write_batches(directory: Path, tasks: list[list[Any]], schema: Any, format: Any, name: str = "out") -> Output:
+    """Run a job in which task N gives the record batches `tasks[N]` to an output of a known schema."""
+
+    @batch
+    def give(lines: Any) -> pa.Table | None:
+        batches = tasks[int(lines["line"][0].as_py())]
+        return pa.Table.from_batches(batches) if batches else None
+
+    builder = GraphBuilder()
+    builder.write(builder.read("give", (), give), format=format, schema=schema)
+    return run_locally(Job.from_graph(builder.build()), directory, list(map(str, range(len(tasks)))), name)

@@ -20,6 +20,7 @@ from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, Sta
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
 from jobrunner.formats.lakehouse.table import OVERWRITING, Address, Snapshot, Target, table_errors
+from jobrunner.formats.lazy import row_values
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
@@ -79,7 +80,10 @@ class TableCommitter(OutputCommitter):
         target = Target(
             address=address, mode=mode, partition=format.partition_fields(), layout=layout, read_version=read_version
         )
-        target = plan_layout(target, format.row_schema())
+        declared = format.row_schema()
+        if declared is None and layout is None and request.schema:
+            declared = row_values.decode_arrow_schema(request.schema)
+        target = plan_layout(target, declared)
         check_creatable(address, target.layout)
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)

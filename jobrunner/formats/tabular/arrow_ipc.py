@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Literal
 from jobrunner.errors import SpecError
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, RecordReader
-from jobrunner.formats.lazy import pa
+from jobrunner.formats.lazy import pa, row_values
 from jobrunner.formats.outputs import (
     RecordWriter,
     RowWriter,
@@ -63,6 +63,10 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return TableRowWriter(pa.ipc.new_file(stream, schema))
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        """Decode dictionaries, because an Arrow file cannot change one between batches."""
+        return pa.schema([field.with_type(row_values.without_dictionaries(field.type)) for field in schema])
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, _read_batches)

@@ -84,6 +84,10 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return AvroRowWriter(stream, schema)
 
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        avro_schema([field for field in schema if field.name not in self.partition_by])
+        return schema
+
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         return map(value_types.restorer(types, _INTEGERS) or dict, self._stored_records(part))
@@ -97,7 +101,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         if isinstance(self.schema, dict | None):  # A serialized schema has been checked, and decoding it needs pyarrow.
             return
         try:
-            avro_schema([field for field in self.schema if field.name not in self.partition_by])
+            self.stored_schema(self.schema)
         except BadOutput as error:
             raise SpecError(f"output_format: {error}") from None
 

@@ -121,6 +121,8 @@ class _Types:
             return self._type(kind.value_type, path)
         if types.is_uint64(kind):
             return _scalar_type(pa.decimal128(20, 0)), Decimal
+        if str(kind) == "extension<arrow.uuid>":
+            return {"type": "string", "logicalType": "uuid"}, None
         if types.is_float16(kind):
             return "float", float
         if scalar := _scalar_type(kind):

@@ -7,6 +7,7 @@ parallel. Spark and Impala timestamps (INT96) are read as microseconds, because 
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal
 
@@ -18,6 +19,7 @@ from jobrunner.formats.outputs import (
     RecordWriter,
     RowWriter,
     StoredPart,
+    refuse_durations,
     refuse_input_options,
 )
 from jobrunner.formats.tabular.columnar import ColumnarReader, ColumnFormat
@@ -56,6 +58,11 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema)
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        for field in schema:
+            ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()
+        return schema
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, lambda file: pq.ParquetFile(file).iter_batches())
@@ -116,17 +123,12 @@ def _filled(column: pa.Array) -> pa.Array:
 
 
 def _open_writer(stream: BinaryIO, schema: pa.Schema) -> pq.ParquetWriter:
-    for field in schema:
-        if _has_duration(field.type):  # Other programs would read integers without a unit.
-            raise BadOutput(f"field {field.name!r}: Parquet has no type for a timedelta: use its total_seconds()")
+    refuse_durations(schema, "Parquet")  # Other programs would read integers without a unit.
     try:
         return pq.ParquetWriter(stream, schema)
-    except pa.ArrowException as error:
-        raise BadOutput(f"Parquet has no type for columns of {', '.join(map(str, schema.types))}: {error}") from error
-
-
-def _has_duration(kind: pa.DataType) -> bool:
-    return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
+    except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
+        columns = ", ".join(f"{field.name!r} ({field.type})" for field in schema)
+        raise BadOutput(f"Parquet has no type for one of the columns {columns}: {error}") from error
 
 
 class ParquetReader(ColumnarReader):

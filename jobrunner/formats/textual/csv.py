@@ -42,6 +42,7 @@ from jobrunner.formats.outputs import (
     RowTexts,
     RowWriter,
     StoredPart,
+    refuse_durations,
     refuse_input_options,
 )
 from jobrunner.formats.textual.lines import (
@@ -182,6 +183,10 @@ class Csv(PartitionedFormat, LineFormat, frozen=True):
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return CsvRowWriter(stream, schema.names if self.header is not False else [], self.delimiter)
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        refuse_durations(schema, "CSV")
+        return schema
 
     def row_texts(self) -> RowTexts:
         return CsvTexts()

@@ -24,6 +24,7 @@ from jobrunner.formats.outputs import (
     RowTexts,
     RowWriter,
     StoredPart,
+    refuse_durations,
     refuse_input_options,
 )
 from jobrunner.formats.textual.lines import BatchReader, LineFormat, LineReader, check_column_types, split_lines
@@ -75,6 +76,10 @@ class JsonLines(PartitionedFormat, LineFormat, frozen=True):
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return JsonRowWriter(stream)
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        refuse_durations(schema, "JSON")
+        return schema
 
     def row_texts(self) -> RowTexts:
         return JsonTexts()

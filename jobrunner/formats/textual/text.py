@@ -165,6 +165,9 @@ class NotingTexts:
     def _note(self, columns: dict[str, list[Any]]) -> None:
         self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
 
+    def declare(self, schema: pa.Schema) -> None:
+        self._merge({field.name: row_values.scalar_type(field.type) for field in schema})
+
     def add_types(self, encoded: str) -> None:
         self._merge(json.loads(encoded))
 

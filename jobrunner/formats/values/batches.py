@@ -5,6 +5,7 @@ split size. Here, a new batch starts whenever the current type cannot represent 
 batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
@@ -19,7 +20,7 @@ import pyarrow as pa
 
 from jobrunner.encoding.arrow import binary_column, text_column
 from jobrunner.errors import TaskError
-from jobrunner.formats.values.rows import column_of, struct_of
+from jobrunner.formats.values.rows import as_dict, column_of, struct_of
 from jobrunner.formats.values.types import NoColumn
 
 _NULL = pa.null()
@@ -41,6 +42,31 @@ class _Run(NamedTuple):
 
     end: int
     type: pa.DataType
+
+
+def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
+    """Convert dicts, dataclasses or pydantic models to a record batch of a declared schema. A missing field is null.
+
+    Floats are rounded to a narrower float. Any other loss, or an unknown field, raises NoColumn. Its message names the
+    field, and its `row` is the index of the first row that does not fit.
+    """
+    row_type = pa.struct(list(schema))
+
+    def error_in_first(count: int) -> NoColumn | None:
+        try:
+            column_of(list(map(as_dict, rows[:count])), row_type)
+        except NoColumn as error:
+            return error
+        return None
+
+    try:
+        column = column_of(list(map(as_dict, rows)), row_type)
+    except NoColumn as error:
+        row = bisect_left(range(len(rows)), True, key=lambda last: error_in_first(last + 1) is not None)
+        first_error = error_in_first(row + 1) or error
+        first_error.row = row
+        raise first_error from None
+    return pa.RecordBatch.from_struct_array(column).replace_schema_metadata(schema.metadata)
 
 
 def batches_of(records: Sequence[Any]) -> Iterator[pa.RecordBatch]:

@@ -4,7 +4,8 @@
 
 A part's schema must be known before its first byte, and the last row may still widen it. Nothing is therefore written
 until the function has finished. Parts are then written one after another, so each partition gets one file from an
-attempt, and neither memory nor the number of open files depends on the number of partitions.
+attempt, and neither memory nor the number of open files depends on the number of partitions. Tables need not wait if
+the schema is fixed and there are no partitions: the writer of the one part pulls them through the buffer.
 
 After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task passes them on
 as parcels (`RowBuffer.regrouped`), and the buffer of another task collects and writes those of a partition.
@@ -16,7 +17,7 @@ schema is narrower than the job's (`jobrunner.master.apply.transitions`).
 import json
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice, pairwise
 from typing import Any
@@ -27,9 +28,8 @@ import pyarrow as pa
 from jobrunner.encoding.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
 from jobrunner.encoding.checksum import crc32
 from jobrunner.formats.inputs import NoRows, rows_of
-from jobrunner.formats.outputs import BadOutput, OutputFormat
+from jobrunner.formats.outputs import BadOutput, OutputFormat, RowTexts
 from jobrunner.formats.values import rows as row_values
-from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair
 from jobrunner.formats.values.spool import Spool, Workspace, decode_table, encode_table
 from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
@@ -39,6 +39,7 @@ _CHUNK_ROWS_MIN = 16
 _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
 _ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
+_ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in all.
 _PARCEL_BYTES = 1 << 20
 _GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
 
@@ -50,25 +51,64 @@ def as_bad_output() -> Iterator[None]:
     """Convert the errors of invalid rows to BadOutput."""
     try:
         yield
-    except row_values.NotRow as error:
-        item = error.args[0]
-        fix = "a row is a dict, a dataclass or a pydantic model"
-        if is_pair(item):
-            fix = MIXED_RESULTS
-        raise BadOutput(f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}") from None
     except (NoColumn, NoRows, NoPythonValue) as error:
         raise BadOutput(str(error)) from None
+
+
+def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
+    """Return the schema with which a format writes batches of the schema `given`. Raises BadOutput, SpecError."""
+    declared = format.row_schema()
+    with as_bad_output():
+        (empty,) = row_values.capture_table(pa.Table.from_batches([], given))
+        row_values.check_widths(row_values.row_type(empty.type))
+        if declared is not None:
+            row_values.conform(empty, pa.struct(list(declared)))
+    schema = given if declared is None else declared
+    partition_by = () if format.derives_partitions else format.partitioning()
+    for name in partition_by:
+        if name not in schema.names:
+            raise BadOutput(f"partition_by: there is no column {name!r}, only {', '.join(schema.names)}")
+        _check_partition_type(name, row_values.row_type(schema.field(name).type))
+    _check_fields(schema.names, partition_by, is_empty=len(schema) == len(partition_by))
+    stored = format.stored_schema(schema)
+    if declared is None:
+        return stored
+    return declared
+
+
+def _check_partition_type(name: str, kind: ColumnType) -> None:
+    if not isinstance(kind, str) or kind not in PARTITION_TYPES:
+        raise BadOutput(
+            f"partition_by: field {name!r} has values of type {shown_type(kind)}, which readers disagree on as "
+            "directory names; allowed: text, integers and dates; convert it, for example with str() or .date()"
+        )
+
+
+def _check_fields(names: Iterable[str], partition_by: Sequence[str], *, is_empty: bool) -> None:
+    """Raise BadOutput if a partition column hides a field, or if the files would have no columns."""
+    if reason := describe_hidden_field(partition_by, names):
+        raise BadOutput(reason)
+    if is_empty:
+        besides = " besides partition_by" if partition_by else ""
+        raise BadOutput(f"the rows have no fields{besides}")
 
 
 class RowBuffer:
     """The rows of one output. Add all of them, then iterate over `parts`. Methods raise BadOutput and OSError.
 
     schema:    The schema of the parts sealed so far, or "".
+    planned:   The serialized result of `written_schema`, or "" if the plan does not know the schema.
     bytes_max: The size of the rows that are held in memory. Grouping them takes three times as much.
     """
 
     def __init__(
-        self, format: OutputFormat, schema: str = "", *, workspace: Workspace = Workspace(), bytes_max: int = 1 << 25
+        self,
+        format: OutputFormat,
+        schema: str = "",
+        *,
+        planned: str = "",
+        workspace: Workspace = Workspace(),
+        bytes_max: int = 1 << 25,
     ) -> None:
         self.records = 0
         self.copies: list[dict[str, Any]] | None = None  # If set, it receives every row too.
@@ -82,6 +122,8 @@ class RowBuffer:
         self._unseen = set(self._partition_by)
         self._texts = format.row_texts()
         self._declared = format.row_schema()
+        if planned and self._declared is None and self._texts is None:
+            self._declared = row_values.decode_arrow_schema(planned)
         self._target: pa.StructType | None = None  # The declared schema as a type.
         self._types: ColumnType = {}
         if self._declared is not None:
@@ -89,6 +131,10 @@ class RowBuffer:
             self._types = row_values.row_type(self._target)
         elif is_row_schema(schema):
             self._types = json.loads(schema)
+        if planned and self._texts is not None:
+            self._declare_texts(self._texts, row_values.decode_arrow_schema(planned))
+        self._can_stream = (bool(planned) or self._declared is not None) and not self._directory_names
+        self._streamed: Iterable[pa.Table | pa.RecordBatch] | None = None  # Tables that `parts` has yet to pull.
         self._last_type: pa.StructType | None = None
         self._held: list[pa.StructArray] = []
         self._held_bytes = 0
@@ -97,6 +143,12 @@ class RowBuffer:
         self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
         self._counts = Counter[str]()  # The number of rows, by partition directory.
         self._bytes = 0  # Of all rows.
+
+    def _declare_texts(self, texts: RowTexts, schema: pa.Schema) -> None:
+        """Fix the columns of a text format, which are the same for a row of nulls as for any other."""
+        texts.declare(schema)
+        columns = texts.encode([dict.fromkeys(schema.names)], self._partition_by)
+        self._add_text_fields([*columns, *self._partition_by])
 
     def add_all(self, rows: Iterable[object]) -> None:
         """Add rows as user code yields them."""
@@ -137,15 +189,26 @@ class RowBuffer:
                 elif not len(column) and self._format.shares_schema:
                     self._add_text_fields(table.schema.names)
                 else:
-                    batch = pa.RecordBatch.from_struct_array(column)
-                    for start in range(0, len(batch), _CHUNK_ROWS_MAX):
-                        self.add_rows(rows_of(batch.slice(start, _CHUNK_ROWS_MAX)))
+                    self._add_as_text(pa.RecordBatch.from_struct_array(column))
 
     def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
+        """Add the last tables. If the schema is fixed, they are consumed and counted only as `parts` is."""
+        if self._can_stream:
+            self._streamed = tables
+            return
         for table in tables:
             self.add_table(table)
 
+    def _add_as_text(self, batch: pa.RecordBatch) -> None:
+        has_objects = "extension<" in str(batch.schema.types)  # Such as UUIDs.
+        for start in range(0, len(batch), _CHUNK_ROWS_MAX):
+            rows = rows_of(batch.slice(start, _CHUNK_ROWS_MAX))
+            if has_objects:
+                rows = row_values.capture_rows(rows)
+            self.add_rows(rows)
+
     def _add_column(self, column: pa.StructArray) -> None:
+        row_values.check_text(column)
         if self._target is None:
             self._hold(column)
         else:
@@ -175,7 +238,8 @@ class RowBuffer:
         if self._last_type is None or column.type != self._last_type:
             self._types = row_values.widened(self._types, row_values.row_type(column.type))
             self._last_type = column.type
-            self._check_partition_types()
+            for name in self._partition_by:
+                _check_partition_type(name, self._types.get(name, "null"))
         return self._store(column)
 
     def _store(self, column: pa.StructArray) -> int:
@@ -186,19 +250,10 @@ class RowBuffer:
         if len(column):
             self._held.append(column)
         self._held_bytes += size + _ARRAY_BYTES * column.type.num_fields
-        if self._held_bytes >= self._bytes_max:
+        if self._held_bytes >= self._bytes_max and self._streamed is None:
             for directory, batch in self._take_held():
                 self._spooled.setdefault(directory, array("q")).append(self._spool.add(batch))
         return size
-
-    def _check_partition_types(self) -> None:
-        for name in self._partition_by:
-            kind = self._types.get(name, "null")
-            if not isinstance(kind, str) or kind not in PARTITION_TYPES:
-                raise BadOutput(
-                    f"partition_by: field {name!r} has values of type {shown_type(kind)}, which readers disagree on as "
-                    "directory names; allowed: text, integers and dates; convert it, for example with str() or .date()"
-                )
 
     @property
     def schema(self) -> str:
@@ -232,7 +287,14 @@ class RowBuffer:
         if self._directory_names:
             directories = sorted(self._counts)
         for directory in directories:
-            yield directory, self._batches(self._pieces(directory, last), schema, self._bytes_max // 2)
+            pieces = chain(self._pieces(directory, last), self._streamed_pieces())
+            yield directory, self._batches(pieces, schema, self._bytes_max // 2)
+
+    def _streamed_pieces(self) -> Iterator[pa.RecordBatch]:
+        for table in self._streamed or ():
+            self.add_table(table)
+            yield from map(pa.RecordBatch.from_struct_array, self._held)
+            self._held = []
 
     def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[Parcel]]:
         """Instead of `parts`, yield the parcels for each of `tasks` writers. This is buffer `task` of as many.
@@ -259,20 +321,19 @@ class RowBuffer:
             for start in range(0, len(batch), rows):
                 yield types, encode_table(batch.slice(start, rows)).to_pybytes()
 
-    def _finish(self) -> dict[str, pa.RecordBatch]:
+    def _finish(self) -> dict[str, list[pa.RecordBatch]]:
         """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
         if self.records and self._unseen:
             raise BadOutput(
                 f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
             )
         fields = json.loads(self.types) if self.types else self._types
-        if reason := describe_hidden_field(self._partition_by, fields):
-            raise BadOutput(reason)
-        if self.records and not len(self.file_schema()):
-            besides = " besides partition_by" if self._partition_by else ""
-            raise BadOutput(f"the rows have no fields{besides}")
+        _check_fields(fields, self._partition_by, is_empty=bool(self.records) and not len(self.file_schema()))
+        last: dict[str, list[pa.RecordBatch]] = {}
         with as_bad_output():
-            return dict(self._take_held())
+            for directory, batch in self._take_held():
+                last.setdefault(directory, []).append(batch)
+        return last
 
     def _struct_type(self) -> pa.StructType:
         if self._target is None:
@@ -283,7 +344,7 @@ class RowBuffer:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises NoColumn."""
         return row_values.conform(column, target)
 
-    def _pieces(self, directory: str, last: dict[str, pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    def _pieces(self, directory: str, last: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
         whole = None
         if directory in self._spooled:
@@ -293,31 +354,33 @@ class RowBuffer:
                 with as_bad_output():
                     column = self._conform(batch.to_struct_array(), whole)
                 yield pa.RecordBatch.from_struct_array(column)
-        if directory in last:
-            yield last.pop(directory)
+        yield from last.pop(directory, ())
 
     def _batches(self, pieces: Iterator[pa.RecordBatch], schema: pa.Schema, bytes_min: int) -> Iterator[pa.RecordBatch]:
         """Join small batches, since each becomes a row group or a parcel, and keep the columns of `schema`."""
-
         held = []
         size = 0
         for piece in pieces:
             self._progress()
-            held.append(piece)
-            size += pa.ipc.get_record_batch_size(piece) + _ARRAY_BYTES * piece.num_columns
-            if size >= bytes_min:
-                yield _joined(held, schema)
+            held.append(pa.RecordBatch.from_arrays([piece.column(name) for name in schema.names], schema=schema))
+            size += _size_of(piece)
+            if size < bytes_min and len(held) * len(schema) < _ARRAYS_MAX:
+                continue
+            held = _joined(held)
+            size = sum(map(_size_of, held))  # Without the padding and the repeated dictionaries.
+            if 2 * size >= bytes_min or len(held) > 1:
+                yield from held
                 held = []
                 size = 0
-        if held:
-            yield _joined(held, schema)
+        yield from _joined(held)
 
     def _take_held(self) -> Iterator[tuple[str, pa.RecordBatch]]:
-        """Yield the held rows as one record batch for each partition directory, and forget them."""
+        """Yield the held rows in record batches, each with its partition directory, and forget them."""
         self._held_bytes = 0
-        if not self._held:
-            return
-        batch = self._take_batch()
+        for batch in self._take_batches():
+            yield from self._by_directory(batch)
+
+    def _by_directory(self, batch: pa.RecordBatch) -> Iterator[tuple[str, pa.RecordBatch]]:
         if not self._directory_names:
             self._counts[""] += len(batch)
             yield "", batch
@@ -332,15 +395,17 @@ class RowBuffer:
             self._counts[directory] += end - start
             yield directory, batch.slice(start, end - start)
 
-    def _take_batch(self) -> pa.RecordBatch:
+    def _take_batches(self) -> list[pa.RecordBatch]:
+        if not self._held:
+            return []
         whole = self._struct_type()
-        columns = []
+        batches = []
         for column in self._held:
             if column.type != whole:
                 column = self._conform(column, whole)
-            columns.append(column)
+            batches.append(pa.RecordBatch.from_struct_array(column))
         self._held = []
-        return pa.RecordBatch.from_struct_array(pa.concat_arrays(columns))
+        return _joined(batches)
 
     def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
         if self._format.derives_partitions:
@@ -358,13 +423,24 @@ class RowBuffer:
         return "/".join(names) + "/"
 
 
-def _joined(batches: list[pa.RecordBatch], schema: pa.Schema) -> pa.RecordBatch:
-    """Concatenate the columns that `schema` has. A single batch is not copied."""
-    if len(batches) == 1:
-        arrays = [batches[0].column(name) for name in schema.names]
-    else:
-        arrays = [pa.concat_arrays([batch.column(name) for batch in batches]) for name in schema.names]
-    return pa.RecordBatch.from_arrays(arrays, schema=schema)
+def _size_of(batch: pa.RecordBatch) -> int:
+    size: int = pa.ipc.get_record_batch_size(batch)
+    for number, kind in enumerate(batch.schema.types):
+        if pa.types.is_dictionary(kind):
+            size += batch.column(number).dictionary.get_total_buffer_size()
+    return size
+
+
+def _joined(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    """Concatenate batches of one schema, as far as offsets and dictionary indices allow. A single one is not copied."""
+    if len(batches) < 2:
+        return batches
+    try:
+        column = pa.concat_arrays([batch.to_struct_array() for batch in batches])
+    except (pa.ArrowInvalid, pa.ArrowCapacityError):
+        middle = len(batches) // 2
+        return _joined(batches[:middle]) + _joined(batches[middle:])
+    return [pa.RecordBatch.from_struct_array(column).replace_schema_metadata(batches[0].schema.metadata)]
 
 
 def _group(keys: list[pa.Array]) -> tuple[Integers, Integers]:

@@ -15,14 +15,13 @@ from __future__ import annotations
 import base64
 import dataclasses
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
-from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import chain, repeat
-from operator import floordiv, is_not, sub
+from operator import floordiv, is_not, itemgetter, sub
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -30,11 +29,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import binary_column, cast_bytes, number_column, text_column
+from jobrunner.encoding.arrow import binary_column, cast_bytes, decimal_column, number_column, numbers_of, text_column
 from jobrunner.formats.values import types
-from jobrunner.formats.values.object_reuse import IMMUTABLE, is_row
+from jobrunner.formats.values.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.formats.values.types import NO_TEXT, NoColumn
-from jobrunner.spec.column_types import ColumnType, describe_conflict, merge_row_types
+from jobrunner.spec.column_types import ColumnType, describe_conflict, merge_row_types, widest_type
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -53,6 +52,13 @@ _OPAQUE = "arrow "  # Prefix of a type that merges only with itself. Its name an
 class NotRow(NoColumn):
     """An item that is not a row. `args[0]` is the item."""
 
+    def __str__(self) -> str:
+        item = self.args[0]
+        fix = "a row is a dict, a dataclass or a pydantic model"
+        if is_pair(item):
+            fix = MIXED_RESULTS
+        return f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}"
+
 
 # --- capturing -------------------------------------------------------------------------------------------------------
 
@@ -66,12 +72,18 @@ def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
     return [row.copy() if type(row) is dict and is_flat(map(type, row.values())) else _capture(row) for row in items]
 
 
-def _capture(row: object) -> dict[str, Any]:
+def as_dict(row: object) -> dict[str, Any]:
+    """Return the fields of a row, which may share objects with it. Raises NotRow."""
     fields = row
     if type(row) is not dict and is_row(row):
         fields = _fields_of(row)
     if not isinstance(fields, dict):
         raise NotRow(row)
+    return fields
+
+
+def _capture(row: object) -> dict[str, Any]:
+    fields = as_dict(row)
     captured = fields.copy()
     for name, value in fields.items():
         if type(value) not in _SCALARS:
@@ -164,22 +176,46 @@ def row_type(kind: pa.DataType) -> ColumnType:
     return f"{_OPAQUE}{kind} {serialized}"
 
 
+def scalar_type(kind: pa.DataType) -> ColumnType:
+    """Return the column type of the Python values of a scalar Arrow type, or "null" if only they can tell it."""
+    found = row_type(kind)
+    if not isinstance(found, str):
+        return "null"
+    found = widest_type(found)
+    if found.startswith(_OPAQUE):
+        return "null"
+    return found
+
+
+def plain_schema(schema: pa.Schema) -> pa.Schema:
+    """Return an equal schema without metadata, which describes the file that a column came from."""
+    return pa.schema(list(_without_metadata(pa.struct(list(schema)))))
+
+
+def without_dictionaries(kind: pa.DataType) -> pa.DataType:
+    """Return a type in which each dictionary is replaced by the type of its values."""
+    if pa.types.is_dictionary(kind):
+        return without_dictionaries(kind.value_type)
+    return _with_fields(kind, lambda field, _: field.with_type(without_dictionaries(field.type)))
+
+
 def _without_metadata(kind: pa.DataType) -> pa.DataType:
     """Return an equal type without field ids and other details that equality ignores, but serialization does not."""
+    return _with_fields(kind, lambda field, name: pa.field(name, _without_metadata(field.type), field.nullable))
 
-    def plain(field: pa.Field, name: str) -> pa.Field:
-        return pa.field(name, _without_metadata(field.type), field.nullable)
 
+def _with_fields(kind: pa.DataType, change: Callable[[pa.Field, str], pa.Field]) -> pa.DataType:
+    """Apply `change` to the fields directly inside a type. It also receives the usual name of each."""
     if pa.types.is_map(kind):
-        return pa.map_(plain(kind.key_field, "key"), plain(kind.item_field, "value"), kind.keys_sorted)
+        return pa.map_(change(kind.key_field, "key"), change(kind.item_field, "value"), kind.keys_sorted)
     if pa.types.is_struct(kind):
-        return pa.struct([plain(field, field.name) for field in kind])
+        return pa.struct([change(field, field.name) for field in kind])
     if pa.types.is_fixed_size_list(kind):
-        return pa.list_(plain(kind.value_field, "item"), kind.list_size)
+        return pa.list_(change(kind.value_field, "item"), kind.list_size)
     if pa.types.is_list(kind):
-        return pa.list_(plain(kind.value_field, "item"))
+        return pa.list_(change(kind.value_field, "item"))
     if pa.types.is_large_list(kind):
-        return pa.large_list(plain(kind.value_field, "item"))
+        return pa.large_list(change(kind.value_field, "item"))
     return kind
 
 
@@ -266,7 +302,7 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
         if not kinds:
             column = pa.nulls(0, target or pa.null())
         elif len(kinds) == 1:
-            column = _column_of_kind(kinds.pop(), values, target, path)
+            column = _column_of_kind(kinds.pop(), values, _value_type(target), path)
         else:
             column = _mixed_column(values, target, path)
     except UnicodeError as error:
@@ -281,23 +317,41 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     return conform(column, target, path)
 
 
+def _value_type(target: pa.DataType | None) -> pa.DataType | None:
+    """Return the type that Python values take before `conform` encodes them as `target`."""
+    if isinstance(target, pa.DictionaryType | pa.RunEndEncodedType):
+        return _value_type(target.value_type)
+    if isinstance(target, pa.BaseExtensionType) and target.storage_type.num_fields:
+        return _value_type(target.storage_type)
+    return target
+
+
 def check_text(column: pa.Array, path: str = "") -> None:
-    """Raise NoColumn if a result of `column_of` has a string that is not valid UTF-8."""
-    try:
-        column.validate(full=True)
-    except pa.ArrowInvalid as error:
-        if pa.types.is_struct(column.type):
-            for field, child in zip(column.type, column.flatten(), strict=True):
-                check_text(child, _below(path, field.name))
-        elif _is_list(column.type):
-            check_text(column.values, path)
-        raise _misfit(path, NO_TEXT) from error
+    """Raise NoColumn if an array has a string that is not valid UTF-8."""
+    kind = column.type
+    if pa.types.is_struct(kind):
+        for field, child in zip(kind, column.flatten(), strict=True):
+            check_text(child, _below(path, field.name))
+    elif _is_list(kind):
+        check_text(column.flatten(), path)
+    elif "string" in str(kind) and not _is_ascii(column):
+        try:
+            column.validate(full=True)
+        except pa.ArrowInvalid as error:
+            raise _misfit(path, NO_TEXT) from error
+
+
+def _is_ascii(column: pa.Array) -> bool:
+    """Return True for strings whose buffer has only ASCII. That is much faster to check than each value."""
+    if column.type not in (pa.string(), pa.large_string()):
+        return False
+    return bool(np.frombuffer(column.buffers()[2] or b"", np.uint8).max(initial=0) < 0x80)
 
 
 def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
     if kind is dict:
         if target is not None and pa.types.is_map(target):
-            return _map_column(values, target, path)
+            return _map_column(list(map(dict.items, values)), target, path)
         return _struct_column(values, target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
@@ -306,13 +360,15 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
     if kind in _BUILDERS and (column := _BUILDERS[kind](values)) is not None:
         return column
     if kind is Decimal and target is not None and pa.types.is_decimal(target):
-        with suppress(pa.ArrowException, TypeError):  # The general path gives the better message.
-            return pa.array(values, target)
+        return decimal_column(values, target)
     try:
         if kind in types.PLAIN:
             return _inferred_scalars(kind, values)
-        plain = list(map(types.plain_value, values))
-    except (NoColumn, TypeError) as error:
+        if kind in IMMUTABLE:  # `_plain` would leave it as it is.
+            plain = list(map(types.plain_value, values))
+        else:
+            plain = list(map(_plain, values))
+    except (NoColumn, TypeError, RecursionError) as error:
         raise _misfit(path, error) from error
     return column_of(plain, target, path)
 
@@ -328,7 +384,18 @@ def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
         raise NoColumn("the values have no common type, as for datetimes with and without a time zone")
     if kind is datetime:
         return _datetimes(values, column_type)
-    return pa.array(values, types.arrow_type(column_type))
+    target = types.arrow_type(column_type)
+    if kind is time:
+        return _numbers(np.fromiter(map(_microsecond_of_day, values), np.int64, len(values)), target)
+    if kind is timedelta:
+        return _microseconds(values, target)
+    if column_type == "uint":
+        return _numbers(np.array(values, np.uint64))
+    return decimal_column(list(map(Decimal, values)), target)
+
+
+def _microsecond_of_day(value: time) -> int:
+    return ((value.hour * 60 + value.minute) * 60 + value.second) * 1_000_000 + value.microsecond
 
 
 def _mixed_column(values: Sequence[object], target: pa.DataType | None, path: str) -> pa.Array:
@@ -400,19 +467,24 @@ def struct_of(columns: Mapping[str, pa.Array], length: int) -> pa.StructArray:
     return pa.Array.from_buffers(kind, length, [None], children=list(columns.values()))
 
 
-def _map_column(values: Sequence[dict[Any, object]], target: pa.MapType, path: str) -> pa.Array:
-    keys = column_of(list(chain.from_iterable(values)), target.key_type, path)
-    items = column_of(list(chain.from_iterable(map(dict.values, values))), target.item_type, path)
+def _map_column(values: Sequence[Collection[Any]], target: pa.MapType, path: str) -> pa.Array:
+    """Convert collections of pairs to maps."""
+    pairs = list(chain.from_iterable(values))
+    if not all(map(is_pair, pairs)):
+        raise _misfit(path, f"expected a dict or a list of pairs for {target}")
+    keys = column_of(list(map(itemgetter(0), pairs)), target.key_type, path)
+    if keys.null_count:
+        raise _misfit(path, "a key of the map is None")
+    items = column_of(list(map(itemgetter(1), pairs)), target.item_type, path)
     return pa.MapArray.from_arrays(_offsets(values), keys, items)
 
 
 def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
     """Convert lists, tuples or arrays to lists. Tuples whose items have different types become structs f0, f1 ..."""
     if target is not None and pa.types.is_map(target):
-        try:
-            return _map_column(list(map(dict, values)), target, path)
-        except (TypeError, ValueError) as error:
-            raise _misfit(path, f"expected a dict or a list of pairs for {target}: {error}") from error
+        return _map_column(values, target, path)
+    if target == pa.month_day_nano_interval():
+        return _interval_column(values, path)
     item_type = None
     if target is not None and _is_list(target):
         item_type = target.value_type
@@ -429,6 +501,14 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
             raise
         return _tuple_column(values, target, path)
     return pa.ListArray.from_arrays(_offsets(values), items)
+
+
+def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
+    parts = pa.struct([pa.field(f"f{number}", kind, False) for number, kind in enumerate(("int32", "int32", "int64"))])
+    if not _fit_struct(values, parts):
+        raise _misfit(path, "expected months, days and nanoseconds for an interval")
+    numbers = column_of(list(map(tuple, values)), parts, path)  # type: ignore[arg-type]
+    return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
 
 
 def _are_like_vectors(arrays: Sequence[npt.NDArray[Any]]) -> bool:
@@ -485,8 +565,11 @@ def _datetimes(values: Sequence[datetime], kind: ColumnType) -> pa.Array:
         epoch = _EPOCH
     else:
         epoch = _EPOCH.replace(tzinfo=UTC)
-    micros = map(floordiv, map(sub, values, repeat(epoch)), repeat(_MICROSECOND))
-    return _numbers(np.fromiter(micros, np.int64, len(values)), types.arrow_type(kind))
+    return _microseconds(map(sub, values, repeat(epoch)), types.arrow_type(kind))
+
+
+def _microseconds(durations: Iterable[timedelta], kind: pa.DataType) -> pa.Array:
+    return _numbers(np.fromiter(map(floordiv, durations, repeat(_MICROSECOND)), np.int64), kind)
 
 
 _BUILDERS: dict[type, Callable[[Sequence[Any]], pa.Array | None]] = {
@@ -518,6 +601,8 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
             return conform(column.dictionary_decode(), target, path)
         if pa.types.is_dictionary(target):
             return conform(column, target.value_type, path).dictionary_encode().cast(target)
+        if pa.types.is_run_end_encoded(target):
+            return pc.run_end_encode(conform(column, target.value_type, path), run_end_type=target.run_end_type)
         if pa.types.is_struct(kind) and pa.types.is_struct(target):
             return _conform_struct(column, target, path)
         if _is_list(kind) and _is_list(target):
@@ -527,6 +612,8 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
         if isinstance(target, pa.BaseExtensionType):
             if target.extension_name == "arrow.uuid" and _family(kind) == "str":  # UUIDs are captured as text.
                 column = _uuid_bytes(column, path)
+            if target.extension_name == "arrow.bool8" and pa.types.is_boolean(kind):
+                column = column.cast(pa.int8())
             return pa.ExtensionArray.from_storage(target, conform(column, target.storage_type, path))
         return _conform_scalars(column, target, path)
     except pa.ArrowException as error:
@@ -535,12 +622,14 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
 
 def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
     try:
-        return pa.array([None if text is None else UUID(text).bytes for text in texts.to_pylist()], pa.binary(16))
+        return column_of([None if text is None else UUID(text).bytes for text in texts.to_pylist()], pa.binary(16))
     except ValueError as error:
         raise _misfit(path, f"a value is not a UUID: {error}") from error
 
 
 def _allows_nulls(kind: pa.DataType) -> bool:
+    if pa.types.is_run_end_encoded(kind):
+        return _allows_nulls(kind.value_type)
     if pa.types.is_map(kind):
         fields = [kind.item_field]
     else:
@@ -549,7 +638,8 @@ def _allows_nulls(kind: pa.DataType) -> bool:
 
 
 def _is_list(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
+    tests = (pa.types.is_list, pa.types.is_large_list, pa.types.is_fixed_size_list, pa.types.is_list_view)
+    return any(is_kind(kind) for is_kind in tests)
 
 
 def _conform_struct(column: pa.StructArray, target: pa.StructType, path: str) -> pa.StructArray:
@@ -579,6 +669,8 @@ def _conform_list(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
     mask = None
     if column.null_count:
         mask = column.is_null()
+    if pa.types.is_list_view(target):
+        return pa.ListViewArray.from_arrays(offsets[:-1], lengths, items, target, mask=mask)
     return pa.ListArray.from_arrays(offsets, items, mask=mask).cast(target)
 
 

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import NUMPY, NoPythonValue, from_numpy
+from jobrunner.encoding.arrow import NUMPY, NoPythonValue, decimal_column, from_numpy
 from jobrunner.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (
@@ -47,7 +47,9 @@ _TYPES = {kind: name for name, kind in _ARROW.items()}
 
 
 class NoColumn(ValueError):
-    """The values cannot be stored in a column."""
+    """The values cannot be stored in a column. `batches.batch_of_rows` sets `row` to the index of the first bad row."""
+
+    row = 0
 
 
 def type_of(values: Sequence[object]) -> ColumnType | None:
@@ -146,7 +148,7 @@ def _int_type(values: Sequence[Any]) -> str:
 def _decimal_type(values: Sequence[Decimal]) -> str:
     """Return the decimal type with the default scale, or with the nearest scale that fits all values."""
     try:
-        pa.array(values, pa.decimal128(_DIGITS, SCALE))
+        decimal_column(values, pa.decimal128(_DIGITS, SCALE))
         return f"decimal {SCALE}"
     except pa.ArrowException:
         finite = [value for value in values if value.is_finite()]

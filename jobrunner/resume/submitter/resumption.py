@@ -416,7 +416,7 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         if stage.has_results and name in (stage.output, *plan.named_outputs):
             format = describe_format(output.format)
             parts[f"an option of output {name}"] = digest(
-                format, output.extension, output.is_printed, bool(plan.outputs)
+                format, output.extension, output.is_printed, bool(plan.outputs), output.schema
             )
     return parts
 
