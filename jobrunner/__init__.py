@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from jobrunner.formats.textual.text import Text
     from jobrunner.functions.context import counter, named_output, param, task
     from jobrunner.functions.decorators import batch, whole_split
-    from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK
+    from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Quantile, Sum, TopK
     from jobrunner.functions.total_order import TotalOrder
     from jobrunner.shuffle.kernels.words import count_words, split_words
 
@@ -74,7 +74,8 @@ __all__ = [
     "Csv", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File", "FileInputFormat", "Files", "First",
     "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult",
     "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output",
-    "OutputBusy", "OutputFormat", "Parquet", "ReadContext", "RecordReader", "RecordWriter", "Records", "Refused",
+    "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader", "RecordWriter", "Records",
+    "Refused",
     "RowWriter", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable",
     "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "count_words", "counter", "from_items", "lit",
     "named_output", "open_output", "param", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text",
@@ -100,7 +101,7 @@ _HOMES = {
     "jobrunner.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "when"),
     "jobrunner.functions.decorators": ("batch", "whole_split"),
     "jobrunner.functions.reducers": (
-        "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Sum", "TopK",
+        "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Sum", "TopK",
     ),
     "jobrunner.functions.total_order": ("TotalOrder",),
     "jobrunner.formats.tabular.arrow_ipc": ("Arrow",),

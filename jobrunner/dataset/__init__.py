@@ -4,10 +4,10 @@
 
     in the submitter                           in a task
     sources    read_text, from_items ...       operators   the fused chain of a stage; map, filter, limit ...
-    dataset    Dataset, GroupedDataset         keys        reading keys and fields; the encoding for sort()
-    plan       the nodes                       grouping    aggregate, map_groups, distinct and sort
-    compiler   nodes to stages                 joins       shuffle and broadcast joins
-    estimates  sizes and fields of sources     columnar    a faster aggregate, for plain rows
+    dataset    Dataset, GroupedDataset         keys        reading and comparing keys; the encoding for sort()
+    plan       the nodes                       records     the operators on Python values
+    compiler   nodes to stages                 fields      reading fields by name
+    estimates  sizes and fields of sources
     results    running, explain(), previews
 
 This package has no engine of its own: scheduling, the shuffle, recovery and the commit are those of any job.

@@ -17,33 +17,29 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from jobrunner.api.job import Input, Job
-from jobrunner.dataset.columnar import ColumnarProject
 from jobrunner.dataset.estimates import expected_fields, is_small
-from jobrunner.dataset.grouping import Aggregation, MapGroups, Project
-from jobrunner.dataset.joins import BroadcastJoin, Filtered, Join, JoinSide, JoinSpec
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import (
     Apply,
     BatchesToOutput,
     ByPosition,
     Filter,
-    FlatMap,
     Fused,
     Head,
     Load,
-    Map,
     Operator,
     Store,
     ToOutput,
     Ungroup,
 )
 from jobrunner.dataset.plan import Call, Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
+from jobrunner.dataset.records.grouping import Project
+from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join, JoinSpec
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format
 from jobrunner.formats.tabular.columnar import ColumnFormat
 from jobrunner.formats.values.items import Items
 from jobrunner.functions.decorators import Gives, Takes
-from jobrunner.functions.reducers import Count, Max, Mean, Min, Sum
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.graph.builder import GraphBuilder
 from jobrunner.protocol.client import EDGES_MAX
@@ -97,21 +93,6 @@ class _Branch(msgspec.Struct, frozen=True):
             return replace(self, operators=(*self.operators[:at], Filtered(filters)))
         return self
 
-    def in_columns(self, aggregation: Aggregation) -> "_Branch":
-        """Return a branch that ends with `Project`, with a `ColumnarProject` instead if that is possible."""
-        *earlier, project = self.operators
-        assert isinstance(project, Project), project
-        folds = all(isinstance(one, Count | Sum | Mean | Min | Max) for one in aggregation.reducers)
-        # A function's values may change after it has yielded them.
-        has_own_values = not any(isinstance(one, Map | FlatMap | MapGroups) for one in earlier)
-        if not (project.fields_read and folds and has_own_values):
-            return self
-        join = None
-        if earlier and isinstance(earlier[-1], BroadcastJoin) and _joins_in_columns(earlier[-1].spec):
-            join = earlier[-1]
-            earlier = earlier[:-1]
-        return replace(self, operators=(*earlier, ColumnarProject(join, project, aggregation)))
-
     @property
     def has_one_task(self) -> bool:
         return self.shuffle is not None and self.shuffle.tasks == 1
@@ -132,11 +113,6 @@ def _with_copied_rows(operator: Operator) -> Operator:
     if isinstance(operator, Join | BroadcastJoin):
         return replace(operator, spec=replace(operator.spec, copies=True))
     return operator
-
-
-def _joins_in_columns(spec: JoinSpec) -> bool:
-    """Return whether `ColumnarProject` can take over a broadcast join."""
-    return bool(spec.left.fields) and not spec.left.is_tuple and not spec.suffix
 
 
 def compile_job(
@@ -236,7 +212,7 @@ class _Compiler:
         return holder
 
     def _shuffle(self, node: Shuffle, branches: list[_Branch]) -> _Branch:
-        parents = self._close_all(self.few(branches), self._numbered(node.before), node.call, node.combine)
+        parents = self._close_all(self.few(branches), self._numbered(node.before), node.call)
         is_sorted = node.is_sorted or node in self._ordered
         shuffle = _Shuffling(is_sorted=is_sorted, combine=node.combine, sort_values=node.sort_values)
         return _Branch(parents=parents, shuffle=shuffle).then(node.after, node.call)
@@ -244,7 +220,7 @@ class _Compiler:
     def _join(self, node: Joined, left: list[_Branch], right: list[_Branch], *summary: list[_Branch]) -> list[_Branch]:
         spec = self._numbered(node.spec)
         left_node, right_node, *_ = node.inputs
-        if spec.how != "inner" and spec.right_fields is None:
+        if spec.how in ("left", "outer") and spec.right_fields is None:
             spec = replace(spec, right_fields=expected_fields(right_node))
             right = self._side(right, spec.right_fields)
         if spec.how == "outer" and spec.left_fields is None:
@@ -275,8 +251,9 @@ class _Compiler:
         return _Branch(parents=parents, shuffle=_Shuffling(tasks=1)).then(Ungroup()).then(Head(node.count), node.call)
 
     def _shuffle_join(self, node: Joined, spec: JoinSpec, left: list[_Branch], right: list[_Branch]) -> _Branch:
-        lefts = self._close_all(self.few(left), JoinSide(spec.left, True, spec.how != "inner"), node.call)
-        rights = self._close_all(self.few(right), JoinSide(spec.right, False, spec.how == "outer"), node.call)
+        left_side, right_side = spec.sides()
+        lefts = self._close_all(self.few(left), left_side, node.call)
+        rights = self._close_all(self.few(right), right_side, node.call)
         shuffle = _Shuffling(is_sorted=node in self._ordered)
         return _Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec), node.call)
 
@@ -309,15 +286,11 @@ class _Compiler:
         parents = self._close_all(branches, ByPosition())
         return _Branch(parents=parents, shuffle=_Shuffling(is_sorted=not tasks, tasks=tasks)).then(Ungroup())
 
-    def _close_all(
-        self, branches: list[_Branch], last: Operator, call: Call | None = None, combine: object = None
-    ) -> tuple[str, ...]:
+    def _close_all(self, branches: list[_Branch], last: Operator, call: Call | None = None) -> tuple[str, ...]:
         """End each branch with the operator `last`, and return the names of their stages."""
         names = []
         for position, branch in enumerate(branches):
             ended = branch.then(last.for_branch(position), call)
-            if isinstance(combine, Aggregation):
-                ended = ended.in_columns(combine)
             names.append(self.close(ended))
         return tuple(names)
 

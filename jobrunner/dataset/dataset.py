@@ -9,21 +9,19 @@ from msgspec.structs import replace
 
 from jobrunner.api.job import Job
 from jobrunner.dataset import results
-from jobrunner.dataset.grouping import (
-    Aggregation,
+from jobrunner.dataset.keys import Key, parse_key
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Ungroup
+from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Shuffle, called
+from jobrunner.dataset.records.grouping import (
     ByKey,
     ByKeyThenOrder,
     ByOrder,
     ByValue,
-    FinishAggregation,
     FirstOfGroups,
     MapGroups,
-    Project,
+    aggregating,
 )
-from jobrunner.dataset.joins import JoinSpec, Summarize
-from jobrunner.dataset.keys import Key, parse_key
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Ungroup
-from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Shuffle, called
+from jobrunner.dataset.records.joins import JoinSpec, Summarize
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.tabular.parquet import Parquet
@@ -31,7 +29,7 @@ from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Sum
+from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum
 from jobrunner.functions.user_function import short_name
 from jobrunner.graph.limits import check_call_limits
 from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
@@ -188,7 +186,7 @@ class Dataset(Generic[T]):
         other: "Dataset[U]",
         on: KeyOf[T],
         right_on: KeyOf[U] | None = None,
-        how: Literal["inner", "left", "outer"] = "inner",
+        how: Literal["inner", "left", "outer", "semi", "anti"] = "inner",
         *,
         broadcast: bool | None = None,
         suffix: str | None = None,
@@ -220,7 +218,7 @@ class Dataset(Generic[T]):
             raise SpecError(f"join: found on={left} and right_on={right}, allowed: the same number of fields")
         _check_join_options(how=how, broadcast=broadcast, suffix=suffix)
         keys = f"on={left}"
-        if right != left:
+        if str(right) != str(left):
             keys += f", right_on={right}"
         call = called("join", f"{keys}, how={how!r}")
         if left.function is None and right.function is None:  # "id" matches ["id"].
@@ -384,7 +382,7 @@ class GroupedDataset(Generic[T]):
     def __repr__(self) -> str:
         return f"<GroupedDataset by {self._key}: call aggregate() or map_groups()>"
 
-    def aggregate(self, **reducers: BuiltinReducer | Collect) -> Dataset[Row]:
+    def aggregate(self, **reducers: Reducer) -> Dataset[Row]:
         """Return one row for each group, with the key's fields and the result of each reducer under its name.
 
             orders.groupby(["day", "country"]).aggregate(total=Sum("cents"), orders=Count())
@@ -394,18 +392,16 @@ class GroupedDataset(Generic[T]):
         whole records, as `First()`, `TopK(n)` and `Collect()` always do. Each task combines its records before the
         shuffle.
         """
-        key_names = tuple(map(str, self._key.fields)) or ("key",)
+        key_names = self._key.names
         for name, reducer in reducers.items():
-            if not isinstance(reducer, BuiltinReducer | Collect):
+            if not isinstance(reducer, Reducer):
                 allowed = 'a built-in reducer such as Sum("cents") or Count(); for a function, use map_groups()'
                 raise SpecError(f"aggregate: found {name}={reducer!r}, allowed: {allowed}")
             if name in key_names:
                 raise SpecError(f"aggregate: found the name {name!r}, which the key has too, allowed: another name")
-        aggregation = Aggregation.of(reducers)
+        before, aggregation, after = aggregating(self._key, reducers)
         arguments = [f"by {self._key}", *(f"{name}={reducer}" for name, reducer in reducers.items())]
         call = called("aggregate", ", ".join(arguments))
-        before = Project(self._key, aggregation.input_key)
-        after = FinishAggregation(aggregation, key_names, self._key.is_tuple)
         sees_order = any(map(_sees_order, reducers.values()))
         return Dataset(
             Shuffle(
@@ -440,11 +436,11 @@ class GroupedDataset(Generic[T]):
         return Dataset(Shuffle(call, (self._node,), before, MapGroups(fn, is_sorted=is_sorted), sort_values=is_sorted))
 
 
-def _sees_order(reducer: BuiltinReducer | Collect) -> bool:
+def _sees_order(reducer: Reducer) -> bool:
     """Return whether the result may depend on the order of the records, apart from rounding and equal values."""
-    if isinstance(reducer, Count | Sum | Mean | Distinct):
+    if isinstance(reducer, Count | Sum | Mean | Distinct | Quantile):
         return False
-    return not getattr(reducer, "field", None)
+    return isinstance(reducer, First | Collect) or reducer.field is None
 
 
 def _whole_record(method: str) -> Key:
@@ -452,8 +448,9 @@ def _whole_record(method: str) -> Key:
 
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
-    if how not in ("inner", "left", "outer"):
-        raise SpecError(f"join: found how={how!r}, allowed: 'inner', 'left' or 'outer'; for 'right', swap the sides")
+    if how not in ("inner", "left", "outer", "semi", "anti"):
+        allowed = "'inner', 'left', 'outer', 'semi' or 'anti'"
+        raise SpecError(f"join: found how={how!r}, allowed: {allowed}; for 'right', swap the sides")
     if not isinstance(broadcast, bool | None):
         raise SpecError(f"join: found broadcast={broadcast!r}, allowed: True, False or None")
     if suffix is not None and not (isinstance(suffix, str) and suffix):

@@ -10,11 +10,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from jobrunner.api.job import Input
-from jobrunner.dataset.grouping import ByOrder, ByValue, FinishAggregation
-from jobrunner.dataset.joins import JoinSpec
-from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Filter
 from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Read, Shuffle, topological
+from jobrunner.dataset.records.grouping import ByOrder, ByValue, FinishAggregation
+from jobrunner.dataset.records.joins import JoinSpec
 from jobrunner.errors import JobrunnerError
 from jobrunner.formats.inputs import FileInputFormat
 from jobrunner.formats.lazy import pq
@@ -22,6 +21,7 @@ from jobrunner.formats.tabular.parquet import Parquet
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.lines import LineFormat
+from jobrunner.formats.values.fields import as_row
 from jobrunner.formats.values.items import Items
 from jobrunner.graph.stages import Source
 from jobrunner.protocol.run_options import parse_urls
@@ -120,6 +120,8 @@ def _fields_of(node: Node, inputs: list[tuple[object, ...]]) -> Sequence[object]
 
 def _joined_fields(spec: JoinSpec, *, left: tuple[object, ...], right: tuple[object, ...]) -> Sequence[object]:
     left = spec.left_fields or left
+    if spec.filters:
+        return left
     right = spec.right_fields or right
     if not left or not right:
         return ()

@@ -1,170 +1,199 @@
-"""Keys and fields of records: reading them, and encoding them for `sort` and `distinct`.
+"""Keys of records: reading them, their equality, and their encoding for `sort` and `distinct`."""
 
-A row that lacks a field has None there, as in SQL. But if no record has the field, its name is a mistake, and the
-job fails. No single task can tell, so tasks report what they have seen (see protocol/tally.py).
-"""
-
-import dataclasses
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import time, timedelta
+from datetime import date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
 from enum import Enum
-from operator import itemgetter
+from functools import lru_cache
+from operator import is_, itemgetter
 from pathlib import PurePath
-from typing import Any, TypeVar
-from uuid import UUID
+from types import NoneType
+from typing import Any
 
 import msgspec
 
+from jobrunner.dataset.fields import FieldReader, blame
+from jobrunner.encoding.missing import is_missing
 from jobrunner.errors import Fatal, SpecError
-from jobrunner.functions.context import refute, suspect
+from jobrunner.expressions.tree import Column, Expression
+from jobrunner.formats.values.fields import as_row
 from jobrunner.functions.decorators import is_async
 from jobrunner.functions.user_function import prepare_callable, short_name
 from jobrunner.shipping.loop_variables import note_variables
 
-Fields = dict[object, object]  # The values of a row by name. A dict's names need not be strings.
+Field = str | Expression | None  # None stands for the whole record.
 
-_Error = TypeVar("_Error", bound=BaseException)
-_SHOWN_FIELDS = 20
-_MISSING = object()
-
-
-def blame(error: _Error, record: object) -> _Error:
-    """Make the failure report show this record, and return the error."""
-    from jobrunner.runtime.user_code import blame_record
-
-    blame_record(error, record)
-    return error
-
-
-def as_row(record: Any) -> Fields | None:
-    """Return the fields of a dict, a dataclass or a pydantic model, or None for any other record."""
-    kind = type(record)
-    if kind is dict:
-        return record  # type: ignore[no-any-return]
-    if hasattr(kind, "__dataclass_fields__"):
-        return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
-    if hasattr(kind, "__pydantic_fields__") or isinstance(record, Mapping):
-        return dict(record)
-    return None
+# Values of these types are their own `canonical` form.
+CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, date, time, timedelta})
 
 
 class Key(msgspec.Struct, frozen=True):
-    """What to read of each record: the result of `function`, or else `fields`, where None stands for the whole record.
+    """What to read of each record: the result of `function`, or else `fields`.
 
-    Several fields are read as a tuple, and so is a single one if `is_tuple`. `method` is named in errors.
+    Several fields are read as a tuple, and so is a single one if `is_tuple`. Without either, every key is ().
+    `method` is named in errors. Keys may hold expressions, so `==` must not compare them.
     """
 
     method: str
-    fields: tuple[str | None, ...] = ()
+    fields: tuple[Field, ...] = ()
     function: Any = None
     is_tuple: bool = False
 
     def __str__(self) -> str:
         if self.function is not None:
             return short_name(self.function)
-        if self.fields == (None,):
+        if not self.fields or self.fields[0] is None:
             return ""
         if self.is_tuple:
             return repr(list(self.fields))
         return repr(self.fields[0])
 
     @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the key's fields in the result of an aggregation."""
+        if self.function is not None:
+            return ("key",)
+        names = []
+        for position, field in enumerate(self.fields):
+            if isinstance(field, str):
+                names.append(field)
+            elif self.is_tuple:
+                names.append(f"key_{position}")
+            else:
+                names.append("key")
+        return tuple(names)
+
+    @property
+    def columns(self) -> tuple[str, ...] | None:
+        """The names of the fields that the key reads, or None if it needs whole records."""
+        if self.function is not None:
+            return None
+        names: list[str] = []
+        for field in self.fields:
+            if field is None:
+                return None
+            if isinstance(field, str):
+                names.append(field)
+            else:
+                names += field.columns
+        return tuple(dict.fromkeys(names))
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        return tuple(field for field in self.fields if isinstance(field, Expression))
+
+    @property
     def functions(self) -> tuple[Any, ...]:
-        if self.function is None:
-            return ()
-        return (self.function,)
+        if self.function is not None:
+            return (self.function,)
+        return tuple(function for expression in self.expressions for function in expression.functions)
 
     def pairs(self, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
-        """Yield (key, record) for each record."""
+        """Yield (key, record) for each record. The key is `canonical`."""
         reader = KeyReader(self)
         read = reader.read
-        for record in records:
+        for record in reader.prepare(records):
             try:
                 key = read(record)
             except Exception as error:
                 key = reader.recover(record, error)
                 read = reader.read
+            if type(key) not in CANONICAL_TYPES:
+                key = canonical(key)
             yield key, record
 
 
+def parse_field(field: object) -> Field:
+    """Return the name of a bare column, and any other field of a key or of a reducer as it is."""
+    assert isinstance(field, str | Expression | None), field
+    if isinstance(field, Column):
+        return field.name
+    return field
+
+
 def parse_key(method: str, key: object) -> Key:
-    """Convert a field name, a list of field names or a function. Raises SpecError."""
-    if isinstance(key, str):
-        return Key(method, (key,))
+    """Convert a field name, an expression, a list of those, or a function. Raises SpecError."""
+    if isinstance(key, str | Expression):
+        return Key(method, (parse_field(key),))
     if callable(key) and not is_async(key):
         note_variables(key)
         return Key(method, function=key)
-    if isinstance(key, list | tuple):
-        names = tuple(key)
-    else:
-        names = ()
-    if names and all(isinstance(name, str) for name in names) and len(set(names)) == len(names):
-        return Key(method, names, is_tuple=True)
-    allowed = "a field name, a list of different field names, or a function of a record that is not async"
+    if isinstance(key, list | tuple) and key and all(isinstance(field, str | Expression) for field in key):
+        fields = tuple(map(parse_field, key))
+        names = [field for field in fields if isinstance(field, str)]
+        if len(set(names)) == len(names):
+            return Key(method, fields, is_tuple=True)
+    allowed = "a field name, an expression, a list of different ones, or a function of a record that is not async"
     raise SpecError(f"{method}: found {key!r:.200}, allowed: {allowed}")
 
 
 class KeyReader:
-    """A Key in one task. Call `read`. If that raises, call `recover`, which may replace `read` with a faster function.
+    """A Key in one task. Pass the records through `prepare`, and then call `read` once for each, in order.
 
-    This keeps the common case, a dict with all the fields, free of calls to Python code.
+    If `read` raises, call `recover`, which may replace `read` with a faster function. This keeps the common case, a
+    dict with all the fields, free of calls to Python code.
     """
 
     def __init__(self, key: Key) -> None:
         self._key = key
-        self._unseen = {name for name in key.fields if name is not None}
-        self._suspected: set[str] = set()
+        self._names = [field for field in key.fields if isinstance(field, str)]
+        self._fields = FieldReader(key.method, self._names)
+        self._computed: deque[object] = deque()  # The values of the expressions, record by record.
         self.read: Callable[[Any], Any] = _ask_to_recover
         if key.function is not None:
             self.read = _prepared(key)
 
+    def prepare(self, records: Iterator[object]) -> Iterator[object]:
+        """Return the records. If the key has expressions, these are evaluated for a chunk of copies at a time."""
+        if self._key.expressions:
+            return self._evaluated(records)
+        return records
+
+    def _evaluated(self, records: Iterator[object]) -> Iterator[object]:
+        from jobrunner.dataset.records.evaluation import RowEvaluator, chunks_of
+
+        evaluator = RowEvaluator(self._key.method, self._key.expressions)
+        for chunk in chunks_of(records):
+            for values in zip(*evaluator.evaluate(chunk), strict=True):
+                self._computed.extend(values)
+            yield from chunk
+
+    def key_of(self, record: object) -> Any:
+        """Return the `canonical` key of the next record, for a caller whose speed does not depend on this."""
+        try:
+            key = self.read(record)
+        except Exception as error:
+            key = self.recover(record, error)
+        return canonical(key)
+
     def recover(self, record: object, error: Exception) -> Any:
         """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
         key = self._key
-        if key.function is not None:
+        if key.function is not None or isinstance(error, Fatal):
             raise blame(error, record)
         result = self._read_any(record)
-        if not self._unseen:
+        if not self._fields.unseen:
+            has_only_names = 0 < len(self._names) == len(key.fields)
             shape_matches = key.is_tuple == (len(key.fields) > 1)  # itemgetter returns a tuple only for several names.
-            if type(record) is dict and None not in key.fields and shape_matches:
-                self.read = itemgetter(*key.fields)
+            if type(record) is dict and has_only_names and shape_matches:
+                self.read = itemgetter(*self._names)
             else:
                 self.read = self._read_any
         return result
 
     def _read_any(self, record: object) -> object:
-        values = [record if name is None else self._field(record, name) for name in self._key.fields]
-        if self._key.is_tuple:
+        values = []
+        for field in self._key.fields:
+            if field is None:
+                values.append(record)
+            elif isinstance(field, str):
+                values.append(self._fields.field(record, field))
+            else:
+                values.append(self._computed.popleft())
+        if self._key.is_tuple or not values:
             return tuple(values)
         return values[0]
-
-    def _field(self, record: Any, name: str) -> object:
-        is_mapping = type(record) is dict or isinstance(record, Mapping)
-        if is_mapping:
-            value = record.get(name, _MISSING)
-        else:
-            value = getattr(record, name, _MISSING)
-        if value is not _MISSING and (is_mapping or not callable(value)):
-            if name in self._unseen:
-                self._unseen.remove(name)
-                refute(self._no_record_has(name))
-            return value
-        if hasattr(record, "_asdict"):
-            row = record._asdict()
-        else:
-            row = as_row(record)
-        if row is None:
-            found = f"a record of type {type(record).__name__}, which has no field {name!r}"
-            error = Fatal(f"{self._key.method}: found {found}; pass a function instead of a name")
-            raise blame(error, record) from None
-        if name in self._unseen and name not in self._suspected:
-            self._suspected.add(name)
-            names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
-            suspect(self._no_record_has(name), f"; one has the fields {names:.500}")
-        return None
-
-    def _no_record_has(self, name: str) -> str:
-        return f"{self._key.method}: no record has the field {name!r}"
 
 
 def _prepared(key: Key) -> Callable[[object], object]:
@@ -178,6 +207,71 @@ def _ask_to_recover(record: object) -> object:
     raise LookupError
 
 
+# --- the equality of keys --------------------------------------------------------------------------------------------
+
+
+def canonical(key: object) -> object:
+    """Return a key with None for each missing value of pandas or numpy, and with its times `pinned`."""
+    if isinstance(key, tuple):
+        return _with_items(canonical, key)
+    if is_missing(key):
+        return None
+    return pinned(key)
+
+
+class _Pin(tzinfo):
+    """A fixed offset that remembers the time in whose place it stands."""
+
+    def __init__(self, original: datetime) -> None:
+        self.original = original
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _Pin, (self.original,)
+
+    def utcoffset(self, moment: datetime | None) -> timedelta | None:
+        return self.original.utcoffset()
+
+    def dst(self, moment: datetime | None) -> None:
+        return None
+
+    def tzname(self, moment: datetime | None) -> None:
+        return None
+
+
+def pinned(value: object) -> object:
+    """Return a value whose times, also inside tuples, compare as instants. `unpinned` restores it.
+
+    Python takes both occurrences of an hour that a zone repeats for one time, which equals none in any other zone.
+    """
+    if isinstance(value, tuple):
+        return _with_items(pinned, value)
+    if not isinstance(value, datetime) or value.tzinfo is None or type(value.tzinfo) is timezone:
+        return value
+    plain = datetime.combine(value, value.timetz())
+    if plain.replace(fold=1 - plain.fold).utcoffset() == plain.utcoffset() or getattr(value, "nanosecond", 0) > 0:
+        return value
+    return plain.replace(tzinfo=_Pin(value), fold=0)
+
+
+def unpinned(value: Any) -> Any:
+    if type(value) is datetime and type(value.tzinfo) is _Pin:
+        return value.tzinfo.original
+    if isinstance(value, tuple):
+        return _with_items(unpinned, value)
+    return value
+
+
+def _with_items(convert: Callable[[object], object], value: tuple[object, ...]) -> tuple[object, ...]:
+    """Convert the items of a tuple. A named tuple keeps its class."""
+    if CANONICAL_TYPES.issuperset(map(type, value)):
+        return value
+    items = tuple(map(convert, value))
+    if all(map(is_, items, value)):
+        return value
+    make: Callable[[tuple[object, ...]], tuple[object, ...]] = getattr(value, "_make", tuple)
+    return make(items)
+
+
 # --- the order of sort() ---------------------------------------------------------------------------------------------
 
 _FLIP = bytes(range(255, -1, -1))
@@ -185,14 +279,12 @@ _LAST = b"\xfe"  # Above every tag of functions/keys.py, flipped or not.
 
 
 def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
-    """Return a function that converts a key to bytes that sort as required, with None last in either direction.
+    """Return a function that converts a `canonical` key to bytes that sort as required, with None always last.
 
     A sequence gives the direction for each element of a tuple. No result is a prefix of another, so flipping its bytes
     reverses the order.
     """
     from jobrunner.functions.keys import encode_key
-
-    null = encode_key(None) + b"\x00"
 
     def encode(key: object, is_descending: bool = descending is True) -> bytes:
         if key is None:
@@ -203,8 +295,6 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
                 return b"\xf4%b\xff" % body
             return b"\x0b%b\x00" % body
         data = encode_key(key, True) + b"\x00"
-        if data == null:  # numpy's NaT.
-            return _LAST
         if is_descending:
             return data.translate(_FLIP)
         return data
@@ -216,15 +306,13 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
 
 # --- the equality of distinct() --------------------------------------------------------------------------------------
 
-_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-
 
 def frozen(value: Any) -> object:
     """Convert any value to a valid key, such that two values are equal exactly if their keys are.
 
     A value of an unknown type is returned as is, for the shuffle to accept or reject.
     """
-    if type(value) in _SCALARS:
+    if type(value) in CANONICAL_TYPES:
         return value
     if isinstance(value, tuple):
         return ("tuple", *map(frozen, value))
@@ -232,28 +320,41 @@ def frozen(value: Any) -> object:
         return ("list", *map(frozen, value))
     if isinstance(value, set | frozenset):
         return ("set", *_in_key_order(list(map(frozen, value))))
+    if hasattr(type(value), "__pydantic_fields__"):  # Models differ even in the fields that they do not write.
+        return _frozen_row(f"class {type(value).__qualname__}", dict(value))
     row = as_row(value)
     if row is not None:
         if isinstance(value, Mapping):
-            kind = "dict"
-        else:
-            kind = f"class {type(value).__qualname__}"
-        if {str}.issuperset(map(type, row)):
-            names: list[Any] = sorted(row)
-        else:
-            names = sorted(row, key=sort_encoder(False))
-        return (kind, *[part for name in names for part in (frozen(name), frozen(row[name]))])
+            return _frozen_row("dict", row)
+        return _frozen_row(f"class {type(value).__qualname__}", row)
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
         return f"enum {type(value).__qualname__}", frozen(value.value)
-    if isinstance(value, timedelta):  # That of pandas prints differently, and has nanoseconds.
-        return "timedelta", value.days, value.seconds, value.microseconds, getattr(value, "nanoseconds", 0)
+    if isinstance(value, timedelta) and hasattr(value, "nanoseconds") and value.nanoseconds:  # That of pandas.
+        return "timedelta", value.days, value.seconds, value.microseconds, value.nanoseconds
     if isinstance(value, PurePath):
         return "path", str(value)
-    if isinstance(value, UUID) or (isinstance(value, time) and value.tzinfo is None):
-        return type(value).__name__, str(value)
     if getattr(value, "ndim", 0):
         return ("array", frozen(value.tolist()))
-    return value
+    return canonical(value)
+
+
+def _frozen_row(kind: str, row: Mapping[object, object]) -> tuple[object, ...]:
+    """Return a key that sorts by the fields in order of name, with None first.
+
+    A row that lacks a field has None there, so such fields are left out. Where two keys first have different names, the
+    row with the earlier name has a value and the other has None. Names are therefore encoded in descending order.
+    """
+    fields = zip(map(_descending_name, row), map(frozen, row.values()), strict=True)
+    parts: list[object] = [kind]
+    for name, value in sorted(fields, key=itemgetter(0), reverse=True):
+        if value is not None:
+            parts += name, value
+    return tuple(parts)
+
+
+@lru_cache(maxsize=1024)
+def _descending_name(name: object) -> bytes:
+    return sort_encoder(True)(frozen(name))
 
 
 def _in_key_order(keys: list[object]) -> list[object]:

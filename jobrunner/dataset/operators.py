@@ -19,11 +19,12 @@ from typing import Any, ClassVar, Self
 
 import msgspec
 
-from jobrunner.dataset.keys import as_row, blame
+from jobrunner.dataset.fields import blame
 from jobrunner.errors import Fatal
 from jobrunner.formats.inputs import rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
 from jobrunner.formats.textual.text import WHOLE_LINE
+from jobrunner.formats.values.fields import as_row
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits

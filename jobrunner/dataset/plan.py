@@ -6,8 +6,8 @@ import sys
 import msgspec
 
 from jobrunner.api.job import Input
-from jobrunner.dataset.joins import JoinSpec
 from jobrunner.dataset.operators import Operator
+from jobrunner.dataset.records.joins import JoinSpec
 
 
 class Call(msgspec.Struct, frozen=True):

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any
 from jobrunner.api.job import Job
 from jobrunner.dataset.compiler import compile_job
 from jobrunner.dataset.estimates import local_files
-from jobrunner.dataset.keys import as_row
 from jobrunner.dataset.operators import Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import Node, topological
 from jobrunner.errors import SpecError, TaskError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
 from jobrunner.formats.textual.text import Lines, Text
+from jobrunner.formats.values.fields import as_row
 from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.run_options import (
     CollectOptions,

@@ -1,6 +1,7 @@
 """The canonical key encoding: equal keys have the same bytes, and the bytes sort in key order.
 
-    encoded key = tag (1 byte) + body       tag order: None, number, str, bytes, date, naive and aware datetime, tuple
+    encoded key = tag (1 byte) + body
+    tag order: None, number, timedelta, time, str, bytes, date, naive and aware datetime, tuple, UUID
 
 Grouping, sorting and hashing use these bytes. Two keys are equal if a dict treats them as equal, or if both are NaN:
 
@@ -11,7 +12,8 @@ Grouping, sorting and hashing use these bytes. Two keys are equal if a dict trea
 - Tuples compare lexicographically, so a prefix sorts before any longer tuple.
 
 An instance of a subclass, such as an IntEnum or a named tuple, is encoded as the equal built-in value, and so are numpy
-scalars and pandas timestamps. Other types are rejected, as are subclasses that define their own equality.
+scalars and pandas' timestamps and durations. NaT and pandas' NA are None. Other types are rejected, as are times of day
+with a zone, and subclasses that define their own equality.
 
 The encoding discards types and zones, so only the types in DECODABLE and tuples of strings can be recovered from it.
 The shuffle stores a pickle beside any other key.
@@ -24,14 +26,16 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
+from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
 from itertools import chain, repeat
 from operator import attrgetter, floordiv, is_, ne, sub
 from types import NoneType
 from typing import Any
+from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
@@ -46,11 +50,13 @@ from jobrunner.encoding.arrow import (
     from_numpy,
     number_column,
 )
+from jobrunner.encoding.missing import is_missing
 from jobrunner.errors import TaskError
 
 DECODABLE = frozenset({NoneType, int, str, bytes})
 
 _NONE, _NUMBER, _STR, _BYTES, _DATE, _NAIVE, _AWARE, _TUPLE = (bytes([tag]) for tag in (1, 3, 6, 7, 8, 9, 10, 11))
+_DURATION, _TIME, _UUID, _LAST = (bytes([tag]) for tag in (4, 5, 12, 13))
 _INT64 = _NUMBER + b"\x80"
 _MINUS_INFINITY = _NUMBER + b"\x7e"
 _INFINITY = _NUMBER + b"\x82"
@@ -76,12 +82,18 @@ class UnsupportedKey(TaskError):
     """A key of an unsupported type. Fields: `value` (truncated repr), `kind` (type name)."""
 
 
+class LastKey(Enum):
+    """A key that sorts after all others, for records that a shuffle must deliver last."""
+
+    LAST = 0
+
+
 def _unsupported(key: object, why: str = "") -> UnsupportedKey:
     kind = f"{type(key).__module__}.{type(key).__qualname__}".removeprefix("builtins.")
     shown = repr(key)
     if len(shown) > 200:
         shown = shown[:200] + "..."
-    allowed = "None, bool, int, float, Decimal, Fraction, str, bytes, date, datetime and tuples of these"
+    allowed = "None, numbers, str, bytes, date, datetime, time, timedelta, UUID and tuples of these"
     return UnsupportedKey(f"key {shown} of type {kind}{why} (keys are {allowed})", value=shown, kind=kind)
 
 
@@ -108,7 +120,9 @@ def _base_type(kind: type) -> type[Any] | None:
 
 
 def _convert_foreign(key: object) -> object:
-    """Convert a numpy scalar or a pandas.Timestamp to the equal built-in value. Raises UnsupportedKey."""
+    """Convert a numpy scalar or a value of pandas to the equal built-in value. Raises UnsupportedKey."""
+    if is_missing(key):
+        return None
     if isinstance(key, np.void):
         raise _unsupported(key, ", which is a mutable view of its array; convert it with .item()")
     if isinstance(key, np.generic):
@@ -124,6 +138,10 @@ def _convert_foreign(key: object) -> object:
         if key.nanosecond == 0:
             return key.to_pydatetime()  # type: ignore[attr-defined]
         raise _unsupported(key)
+    if isinstance(key, timedelta) and hasattr(key, "nanoseconds"):
+        if key.nanoseconds == 0:
+            return timedelta(key.days, key.seconds, key.microseconds)
+        raise _unsupported(key, ", which has nanoseconds")
     if isinstance(key, tuple(_ENCODERS)):
         raise _unsupported(key, ", which defines its own equality")
     raise _unsupported(key)
@@ -237,6 +255,16 @@ def _depends_on_fold(key: datetime) -> bool:
     return key.replace(fold=1 - key.fold).utcoffset() != key.utcoffset()
 
 
+def _encode_time(key: time, nested: bool) -> bytes:
+    if key.tzinfo is not None:
+        raise _unsupported(key, ", which has a time zone but no date")
+    return _TIME + _BIG.pack((datetime.combine(_EPOCH, key) - _EPOCH) // _MICROSECOND)
+
+
+def _encode_duration(key: timedelta, nested: bool) -> bytes:
+    return _DURATION + _encode_int(key // _MICROSECOND)[1:]
+
+
 def _encode_tuple(key: tuple[object, ...], nested: bool) -> bytes:
     return _TUPLE + b"".join([encode_key(element, True) for element in key]) + b"\x00"
 
@@ -252,7 +280,11 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
     bytes: _encode_bytes,
     date: lambda key, nested: _DATE + _BIG.pack(key.toordinal() + _TOP),
     datetime: _encode_datetime,
+    time: _encode_time,
+    timedelta: _encode_duration,
+    UUID: lambda key, nested: _UUID + key.bytes,
     tuple: _encode_tuple,
+    LastKey: lambda key, nested: _LAST,
 }
 KEY_TYPES = frozenset(_ENCODERS)
 
@@ -275,6 +307,14 @@ def normalize_key(key: Any) -> Any:
         return _in_utc(plain)
     if base is date:
         return date.fromordinal(key.toordinal())
+    if base is time:
+        return time(key.hour, key.minute, key.second, key.microsecond, key.tzinfo)
+    if base is timedelta:
+        return timedelta(key.days, key.seconds, key.microseconds)
+    if base is UUID:
+        return UUID(int=key.int)
+    if base is LastKey:
+        return key
     if base not in (float, Decimal, Fraction):
         return decode_key(encode_key(key))
     try:

@@ -6,8 +6,8 @@ These fold values incrementally, so a fold can be suspended and resumed at any p
     merge(left, right)   combination of two partial results; `left` is from earlier rows
     finish(partial)      final result
 
-Sum, Mean, Min, Max and Distinct take a field name in `Dataset` aggregations.
-Collect and Each do not fold, and are called once per key instead.
+Collect and Each do not fold, and are called once per key instead. In `Dataset` aggregations, all but Each take a field
+name or an expression, and there is also Quantile.
 
 kernels/fold.py implements the same folds on whole columns. Values that columns cannot represent, such as ints beyond 64
 bits or Decimals, are folded here.
@@ -19,15 +19,17 @@ moved.
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
-from decimal import Context, Decimal, Inexact, InvalidOperation
+from datetime import timedelta
+from decimal import Context, Decimal, Inexact, InvalidOperation, localcontext
 from functools import lru_cache, reduce
 from itertools import chain
 from numbers import Integral, Number
 from operator import ne
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
+from jobrunner.encoding.missing import is_missing
 from jobrunner.errors import SpecError, TaskError
 
 _NAN = float("nan")
@@ -44,6 +46,13 @@ _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's 
 
 class BadValue(TaskError):
     """A value that cannot be pickled, or that a reducer rejects (fields: `reducer`, and `key` as a repr)."""
+
+
+class Computed(Protocol):
+    """An expression, whose class is in a higher layer."""
+
+    @property
+    def can_fail(self) -> bool: ...
 
 
 class BuiltinReducer(msgspec.Struct, frozen=True):
@@ -104,21 +113,34 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
 
 
 class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
-    """A reducer that, in `Dataset` aggregations, can read one `field` of each row. It then skips None, as SQL does."""
+    """A reducer that, in `Dataset` aggregations, can read a `field` of each row, which is a name or an expression.
 
-    field: str | None = None
+    All but First then skip None, as SQL does.
+    """
+
+    field: str | Computed | None = None
 
     def __post_init__(self) -> None:
-        if not isinstance(self.field, str | None):
-            raise SpecError(f"{type(self).__name__}: found {self.field!r}, allowed: the name of one field, or nothing")
+        _check_field(self)
+
+
+def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
+    is_expression = hasattr(type(reducer.field), "can_fail")
+    if not (is_expression or isinstance(reducer.field, str | None)):
+        allowed = "the name of one field, an expression, or nothing"
+        raise SpecError(f"{type(reducer).__name__}: found {reducer.field!r:.200}, allowed: {allowed}")
 
 
 def refuse_field(key: str, reducer: object) -> None:
-    """Raise SpecError if a reducer that receives the values of pairs names a field."""
-    if isinstance(reducer, FieldReducer) and reducer.field is not None:
+    """Raise SpecError if a reducer that receives the values of pairs names a field, or is only for datasets."""
+    if isinstance(reducer, Quantile):
+        fix = "in a job, use sort_values=True and a reduce function"
+        raise SpecError(f"{key}: found {reducer}, allowed: Quantile only in Dataset.aggregate(...); {fix}")
+    if isinstance(reducer, Reducer) and reducer.field is not None:
+        without_field = msgspec.structs.replace(reducer, field=None)
         raise SpecError(
             f"{key}: found {reducer}, allowed: a field name only in Dataset.groupby(...).aggregate(...); "
-            f"yield the field as the value, and use {type(reducer).__name__}()"
+            f"yield the field as the value, and use {without_field}"
         )
 
 
@@ -126,6 +148,12 @@ def _number(value: Any) -> Any:
     """Return a value as an initial sum, in a type whose sums neither wrap around nor lose precision."""
     if type(value) is float or type(value) is int:
         return 0 + value
+    if isinstance(value, timedelta):
+        if getattr(value, "nanoseconds", 0):
+            return value
+        return timedelta(value.days, value.seconds, value.microseconds)  # pandas would divide in a coarser unit.
+    if not _numpy_kind(value) and is_missing(value):
+        raise TypeError("it is a missing value, like None")
     value = _widened(value)
     total = 0 + value
     if type(total) is Decimal:
@@ -240,15 +268,21 @@ def _holds_only_ints(array: Any) -> bool:
 
 def _total(values: list[Any]) -> Any:
     """Return the sum of mapped values. Raises TypeError."""
-    if _PLAIN_NUMBERS.issuperset(map(type, values)):
+    kinds = set(map(type, values))
+    if kinds <= _PLAIN_NUMBERS:
         total = sum(values)
         if total == total:
             return total
+    elif kinds == {Decimal}:
+        with localcontext(_EXACT):
+            return +sum(values[1:], values[0])
     return reduce(_added, map(_number, values))
 
 
 class Sum(FieldReducer, frozen=True):
     """The sum, using Python's `+`. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
+
+    Durations give a duration.
 
     numpy's numbers count as Python's. Its arrays are added element by element: ints exactly, and floats as float64.
 
@@ -266,11 +300,11 @@ class Sum(FieldReducer, frozen=True):
         return _total(values)
 
 
-class Count(BuiltinReducer, frozen=True):
+class Count(FieldReducer, frozen=True):
     """The number of occurrences of each key. The map function emits bare keys or (key, 1) pairs.
 
     Any other pair is rejected, because it could be intended as a two-field key. Emit ((first, second), 1) for such a
-    key.
+    key. In a dataset, it counts the records, or with a field those in which it is not None.
     """
 
     def first(self, value: object) -> int:
@@ -386,7 +420,8 @@ class Max(FieldReducer, frozen=True):
 class Mean(FieldReducer, frozen=True):
     """The arithmetic mean: the result of `Sum` divided by the number of values.
 
-    The result is a float for ints and floats, a Decimal for Decimals, and a Fraction for Fractions.
+    The result is a float for ints and floats, a Fraction for Fractions, and a duration, rounded to microseconds, for
+    durations. For Decimals it is a Decimal, but in a dataset a float.
     """
 
     def first(self, value: object) -> tuple[object, int]:
@@ -432,24 +467,28 @@ class Distinct(FieldReducer, frozen=True):
         return len(partial)
 
 
-class First(BuiltinReducer, frozen=True):
-    """The first value emitted for each key, in input file order and then record order."""
+class First(FieldReducer, frozen=True):
+    """The first value emitted for each key, in input file order and then record order. It may be None."""
 
     def merge(self, left: object, right: object) -> object:
         return left
 
 
-class TopK(BuiltinReducer, frozen=True):
+class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
     """A list of the `count` largest values according to `>`, in descending order. Ties keep their original order.
 
     Values that are or contain a NaN are skipped. If there are no others, the result is the first `count` of them.
+    In a dataset, `TopK(3, "cents")` gives the largest values of a field or an expression, and skips None.
     """
 
     count: int
+    field: str | Computed | None = None
 
     def __post_init__(self) -> None:
         if type(self.count) is not int or self.count < 1:
-            raise SpecError(f"TopK: found {self.count!r}, allowed: a whole number of values, at least 1")
+            allowed = 'a whole number of values, at least 1, as in TopK(3) or TopK(3, "cents")'
+            raise SpecError(f"TopK: found {self.count!r}, allowed: {allowed}")
+        _check_field(self)
 
     def first(self, value: object) -> list[object]:
         return [value]
@@ -473,11 +512,37 @@ class Each(msgspec.Struct, frozen=True):
         return ((key, value) for value in values)
 
 
-class Collect(msgspec.Struct, frozen=True):
+class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """A list of all values for each key, in map output order, or sorted if `sort_values` is set.
 
     The list must fit in memory. Map output is not combined, because that would not make it smaller.
+    In a dataset, it can collect a `field`, which is a name or an expression. It keeps None.
     """
+
+    field: str | Computed | None = None
+
+    def __post_init__(self) -> None:
+        _check_field(self)
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, list[Any]]]:
         yield key, list(values)
+
+
+class Quantile(msgspec.Struct, frozen=True):
+    """The exact quantile `q`, from 0 to 1, of a field or an expression in a dataset: `Quantile("cents", 0.5)`.
+
+    The values must be numbers, and are taken as floats. In ascending order, the result is at the position
+    `q * (n - 1)`, and is interpolated linearly between two values. None is skipped, and so is NaN unless there are no
+    other values. With the field None, the records themselves are the values. Memory is bounded even for a huge group.
+    """
+
+    field: str | Computed | None
+    q: float
+
+    def __post_init__(self) -> None:
+        _check_field(self)
+        if isinstance(self.q, bool) or not isinstance(self.q, int | float) or not 0 <= self.q <= 1:
+            raise SpecError(f"Quantile: found q={self.q!r:.200}, allowed: a number from 0 to 1, such as 0.5")
+
+
+Reducer = FieldReducer | TopK | Collect | Quantile  # The reducers of a dataset. Each has a `field`.

@@ -13,7 +13,6 @@ Common types are built from buffers, because `pa.array` imports pandas, which ta
 from __future__ import annotations
 
 import base64
-import dataclasses
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
 from datetime import UTC, date, datetime, time, timedelta
@@ -31,6 +30,7 @@ import pyarrow.compute as pc
 
 from jobrunner.encoding.arrow import binary_column, cast_bytes, decimal_column, number_column, numbers_of, text_column
 from jobrunner.formats.values import types
+from jobrunner.formats.values.fields import as_row
 from jobrunner.formats.values.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.formats.values.types import NO_TEXT, NoColumn
 from jobrunner.spec.column_types import ColumnType, describe_conflict, merge_row_types, widest_type
@@ -74,10 +74,8 @@ def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
 
 def as_dict(row: object) -> dict[str, Any]:
     """Return the fields of a row, which may share objects with it. Raises NotRow."""
-    fields = row
-    if type(row) is not dict and is_row(row):
-        fields = _fields_of(row)
-    if not isinstance(fields, dict):
+    fields: dict[Any, Any] | None = as_row(row)
+    if fields is None:
         raise NotRow(row)
     return fields
 
@@ -92,19 +90,6 @@ def _capture(row: object) -> dict[str, Any]:
             except (NoColumn, RecursionError) as error:
                 raise NoColumn(f"field {name!r}: {error}") from None
     return captured
-
-
-def _fields_of(row: Any) -> Any:
-    if isinstance(row, Mapping):
-        return dict(row)
-    if dataclasses.is_dataclass(row):
-        return {name: getattr(row, name) for name in _field_names(type(row))}  # type: ignore[arg-type]
-    return row.model_dump()
-
-
-@lru_cache(maxsize=256)
-def _field_names(kind: Any) -> tuple[str, ...]:
-    return tuple(field.name for field in dataclasses.fields(kind))
 
 
 def _plain(value: Any) -> Any:
@@ -130,8 +115,10 @@ def _plain(value: Any) -> Any:
         return str(value)
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
         return _plain(value._asdict())
-    if is_row(value):
-        return _plain(_fields_of(value))
+    if (row := as_row(value)) is not None:
+        return _plain(row)
+    if is_row(value):  # A root model.
+        return _plain(value.model_dump())
     return _plain(types.plain_value(value))
 
 

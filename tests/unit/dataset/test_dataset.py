@@ -3,13 +3,11 @@
 import asyncio
 import json
 import math
-import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import reduce
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset import columnar, grouping, joins
+from jobrunner.dataset.records import folds, joins
 from jobrunner.planner.workloads import workloads_of
 from jobrunner.resume.submitter.resumption import JobCodeFingerprints
 from jobrunner.shipping.bundle import pickle_code
@@ -233,49 +231,6 @@ def test_reducers_with_a_field_skip_none_and_missing_values() -> None:
     ]
 
 
-ODD_VALUES = [None, True, 1.0, 2.5, math.inf, 2**70, Decimal(1), "7", "é\udc80", date(2026, 1, 2), (1,), [1], ...]
-
-
-@pytest.mark.parametrize("seed", range(24))
-def test_columnar_aggregation_agrees_with_the_ordinary_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`map(dict)` forces the ordinary operators. An odd value, or a missing field, comes at any place."""
-    for name, size in (("_CHUNK_ROWS", 7), ("_FIRST_BATCH_ROWS", 30), ("_BATCH_ROWS", 60), ("_GROUP_ROWS_MIN", 2)):
-        monkeypatch.setattr(columnar, name, size)
-    chance = random.Random(seed)
-    key, pick = chance.choice([str, int]), chance.choice
-    lefts = [
-        {"k": pick([None, *map(key, range(12))]), "g": pick([None, "a", 1]), "n": n, "x": pick([n, n / 4, None])}
-        for n in range(200)
-    ]
-    rights = [{"k": k, "h": pick(["u", "v", None]), "w": pick([1, 2, 3])} for k in (None, *map(key, range(9)))]
-    for row in chance.sample(pick([lefts, lefts, rights]), seed % 3):
-        field, value = pick([*row, "w"]), pick(ODD_VALUES)
-        row.pop(field, None) if value is ... else row.update({field: value})
-    rows, fields = jr.from_items(lefts), ["g", "g", "k", "n", "x"]
-    if how := pick(["", "inner", "left"]):
-        rows, fields = rows.join(jr.from_items(rights), "k", how=how, broadcast=True), [*fields, "h", "h", "w"]
-    by = pick([pick(fields), list(dict.fromkeys(chance.sample(fields, 2)))])
-    numbers = [field for field in fields if field in "nxw"]
-    reducers = {f"r{at}": pick([jr.Sum, jr.Mean, jr.Min, jr.Max])(pick(numbers)) for at in range(seed % 4)}
-
-    def outcome(dataset: jr.Dataset[Any]) -> str:
-        try:
-            return repr(collect(dataset.groupby(by).aggregate(count=jr.Count(), **reducers), slots=1))
-        except jr.TaskError:
-            return "an error"
-
-    assert outcome(rows) == outcome(rows.map(dict))
-
-
-def test_plain_rows_are_joined_and_aggregated_in_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    read = grouping.Project.run
-    monkeypatch.setattr(grouping.Project, "run", lambda self, items: read(self, islice(items, 1)))
-    orders = jr.from_items([{"k": n % 4, "cents": n} for n in range(2_000)])
-    joined = orders.join(jr.from_items([{"k": k, "odd": k % 2} for k in range(3)]), "k", broadcast=True)
-    totals = collect(joined.groupby("odd").aggregate(total=jr.Sum("cents")), slots=1)
-    assert totals == [{"odd": 0, "total": sum(range(0, 2_000, 2))}, {"odd": 1, "total": sum(range(1, 2_000, 4))}]
-
-
 def test_reducers_without_a_field_receive_records_in_order() -> None:
     sales = [Sale("a", 3), Sale("a", 1), Sale("a", 2)]
     groups = jr.from_items(sales).groupby("shop").aggregate(first=jr.First(), all=jr.Collect(), sum=jr.Sum("cents"))
@@ -283,7 +238,7 @@ def test_reducers_without_a_field_receive_records_in_order() -> None:
 
 
 def test_distinct_count_moves_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grouping, "_SET_VALUES_MAX", 5)
+    monkeypatch.setattr(folds, "_SET_VALUES_MAX", 5)
     counts = jr.from_items([*range(30), *range(10, 40)]).groupby(lambda n: 0).aggregate(n=jr.Distinct())
     assert collect(counts, mappers=6) == [{"key": 0, "n": 40}]
 

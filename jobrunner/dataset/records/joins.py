@@ -4,7 +4,8 @@
                 left ──► JoinSide ─┴─► shuffle ─► Join                left ───► BroadcastJoin
 
 In a shuffle join, the right records of a key arrive first. They are buffered, on disk if they are many, and the left
-records stream past them. So memory is bounded even if both sides are large for one key.
+records stream past them. So memory is bounded even if both sides are large for one key. Records whose key is null come
+last. A semi or anti join needs only the keys of the right side.
 
 Unmatched rows need the other side's field names, and the check for keys that cannot match needs both sides' types.
 Each map task therefore sends a summary to every reduce task, under the key None, which no record has in this shuffle.
@@ -14,8 +15,8 @@ A side without records has the fields that the plan expects, or else those of th
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import date, datetime
-from functools import cached_property
+from datetime import date, datetime, time, timedelta
+from functools import cached_property, partial
 from itertools import chain, islice
 from numbers import Number
 from types import NoneType
@@ -23,20 +24,26 @@ from typing import IO, Any, Literal, TypeVar
 
 import msgspec
 
-from jobrunner.dataset.keys import Fields, Key, KeyReader, as_row
+from jobrunner.dataset.keys import Key, KeyReader, canonical
 from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.errors import Fatal
 from jobrunner.formats.lazy import object_reuse
+from jobrunner.formats.values.fields import Fields, as_row
 from jobrunner.functions.context import refute, suspect, task
 
-How = Literal["inner", "left", "outer"]
+How = Literal["inner", "left", "outer", "semi", "anti"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
 Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row if it is one.
 Value = TypeVar("Value")
 
-_NULL_KEY = (None,)  # The shuffle key of records that join nothing.
 _PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # A dict finds these exactly if the shuffle would.
-_KINDS: dict[type, str] = {str: "text", bytes: "bytes", Number: "a number", datetime: "a datetime", date: "a date"}
+_NAIVE = "a datetime without a time zone"
+_AWARE = "a datetime with a time zone"
+_KINDS: dict[type, str] = {
+    str: "text", bytes: "bytes", Number: "a number", date: "a date", time: "a time of day",
+    timedelta: "a duration",
+}  # fmt: skip
+_FOREIGN_KINDS = {"datetime64": _NAIVE, "timedelta64": _KINDS[timedelta], "UUID": "a UUID"}  # By the name of the class.
 _OTHER = "other"
 _FIELDS_MAX = 10_000
 _DROPPED_FIELDS_MAX = 500
@@ -59,9 +66,21 @@ class JoinSpec(msgspec.Struct, frozen=True):
         return self.left.method.partition(",")[0]
 
     @property
-    def shared(self) -> tuple[str | None, ...]:
+    def filters(self) -> bool:
+        """True for a semi or an anti join, whose results are left records."""
+        return self.how in ("semi", "anti")
+
+    @property
+    def shared(self) -> tuple[str, ...]:
         """The key fields that have the same name on both sides. They appear once in the result."""
-        return tuple(left for left, right in zip(self.left.fields, self.right.fields, strict=False) if left == right)
+        pairs = zip(self.left.fields, self.right.fields, strict=False)
+        return tuple(one for one, other in pairs if isinstance(one, str) and isinstance(other, str) and one == other)
+
+    def sides(self) -> tuple["JoinSide", "JoinSide"]:
+        """Return the operators that end the left and the right side of a shuffle join."""
+        left = JoinSide(self.left, is_left=True, keeps_unmatched=self.how in ("left", "outer", "anti"))
+        right = JoinSide(self.right, is_left=False, keeps_unmatched=self.how == "outer", has_only_keys=self.filters)
+        return left, right
 
 
 class Summary(msgspec.Struct):
@@ -147,47 +166,42 @@ class _KeyTypes:
 
     def __init__(self, on_kinds: Callable[[set[Kind]], None]) -> None:
         self._on_kinds = on_kinds
-        self._are_null: dict[
-            type | tuple[type, ...], bool | None
-        ] = {}  # By the key's types. None: it depends on the value.
+        self._are_null: dict[type | tuple[type, ...], bool] = {}  # By the types of keys without a datetime.
+        self._reported: set[Kind] = set()
 
     def is_null(self, key: object) -> bool:
-        """Return whether the key is None, or a tuple that contains None. numpy's NaT counts as None."""
+        """Return whether a canonical key is None, or a tuple that contains None."""
         types: type | tuple[type, ...]
         if isinstance(key, tuple):
             types = tuple(map(type, key))
         else:
             types = type(key)
-        if types not in self._are_null:
-            self._add_types(types)
-        is_null = self._are_null[types]
-        if is_null is not None:
-            return is_null
-        plain = _lookup_key(key)
-        if isinstance(plain, tuple):
-            return None in plain
-        return plain is None
-
-    def _add_types(self, types: type | tuple[type, ...]) -> None:
-        if isinstance(types, tuple):
-            elements = dict(enumerate(types))
+        if types in self._are_null:
+            return self._are_null[types]
+        if isinstance(key, tuple):
+            elements = dict(enumerate(key))
         else:
-            elements = {-1: types}
-        if NoneType in elements.values():
-            self._are_null[types] = True
-        elif any(kind.__name__ == "datetime64" for kind in elements.values()):
-            self._are_null[types] = None
-        else:
-            self._are_null[types] = False
-        self._on_kinds({(at, _kind_of(kind)) for at, kind in elements.items() if kind is not NoneType})
+            elements = {-1: key}
+        kinds = {(at, _kind_of(value)) for at, value in elements.items() if value is not None}
+        if not kinds <= self._reported:
+            self._reported |= kinds
+            self._on_kinds(kinds)
+        is_null = len(kinds) < len(elements)
+        if not any(isinstance(value, datetime) for value in elements.values()):  # The next may differ in its zone.
+            self._are_null[types] = is_null
+        return is_null
 
 
-def _kind_of(kind: type) -> str:
-    """Return the name of the values that a value of this type can equal."""
-    if kind.__name__ == "datetime64":
-        return _KINDS[datetime]
+def _kind_of(value: object) -> str:
+    """Return the name of the values that a value can equal."""
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            return _NAIVE
+        return _AWARE
+    if type(value).__name__ in _FOREIGN_KINDS:
+        return _FOREIGN_KINDS[type(value).__name__]
     for base, name in _KINDS.items():
-        if issubclass(kind, base):
+        if isinstance(value, base):
             return name
     return _OTHER
 
@@ -215,13 +229,17 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
             fields = spec.right.fields
         else:
             fields = spec.left.fields
-        field: str | None = "FIELD"
+        field: object = "FIELD"
         name = "the key"
         if fields and index < len(fields):
             field = fields[index]
             name = f"the key {field!r}"
         found = f"{name} is {' or '.join(sorted(rights))} on the right but not on the left, so nothing would match"
-        fix = f'convert one side with map(), or read a CSV column as numbers with types={{"{field}": "int64"}}'
+        fix = "convert one side with map()"
+        if not isinstance(field, str):
+            fix = "convert one side with cast()"
+        elif rights.isdisjoint({_NAIVE, _AWARE}):
+            fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
         yield f"{spec.name}: {found}; {fix}", bool(lefts & {*rights, _OTHER})
 
 
@@ -355,12 +373,15 @@ class JoinSide(Operator, frozen=True):
     key: Key
     is_left: bool
     keeps_unmatched: bool
+    has_only_keys: bool = False  # The right side of a semi or an anti join.
 
     @property
     def functions(self) -> tuple[object, ...]:
         return self.key.functions
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
+        from jobrunner.functions.keys import LastKey
+
         summary = Summary()
         is_left = self.is_left
         is_null = _KeyTypes(summary.kinds.update).is_null
@@ -369,13 +390,16 @@ class JoinSide(Operator, frozen=True):
         if first and type(first[0]) is _Dropped:
             yield None, (is_left, first[0])
             return
-        for key, record in self.key.pairs(chain(first, items)):
+        pairs = self.key.pairs(chain(first, items))
+        if self.has_only_keys:
+            pairs = ((key, None) for key, _ in pairs)
+        for key, record in pairs:
             if type(record) is not dict or not record.keys() <= known:
                 summary.add_record(record)
             if is_null(key):
                 if not self.keeps_unmatched:
                     continue
-                key = _NULL_KEY
+                key = LastKey.LAST
             if is_left:
                 yield key, record
             else:
@@ -389,6 +413,8 @@ class Join(Operator, frozen=True):
     has_headers = True
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
+        from jobrunner.functions.keys import LastKey
+
         kept = {"left": Summary(), "right": Summary()}
         dropped = defaultdict[str, Summary](Summary)
         key, headers = next(items)
@@ -404,13 +430,26 @@ class Join(Operator, frozen=True):
         for message, is_disproved in _type_errors(self.spec, left.kinds, right.kinds):
             if not is_disproved:
                 raise Fatal(message)
+        if self.spec.filters:
+            yield from self._filter(items)
+            return
         merger = _Merger(self.spec, left, right, dropped)
         matches = _Spool()
         for key, values in items:
-            if type(key) is tuple and len(key) == 1 and key[0] is None:  # _NULL_KEY, without calling a key's `==`.
+            if key is LastKey.LAST:
                 yield from _unmatched(merger, values)
             else:
                 yield from self._join_group(merger, values, matches)
+
+    def _filter(self, groups: Iterator[Group]) -> Iterator[object]:
+        keeps_matched = self.spec.how == "semi"
+        for _, values in groups:
+            is_matched = False
+            for record in values:
+                if type(record) is _Right:
+                    is_matched = True
+                elif is_matched == keeps_matched:
+                    yield record
 
     def _join_group(self, merger: _Merger, values: Iterable[object], matches: "_Spool") -> Iterator[object]:
         held = matches.held
@@ -511,7 +550,7 @@ class Summarize(Operator, frozen=True):
 
 
 class BroadcastJoin(Operator, frozen=True):
-    """An inner or left join with records that every task holds in memory.
+    """A join with records that every task holds in memory, or for a semi or an anti join their keys. It is not outer.
 
     `edges` are the positions, among the stage's broadcast edges, of those that carry the right records. With a suffix,
     `summary_edges` carry the left side's `Summarize`, since a name clashes if any left row has it. If the next
@@ -528,10 +567,26 @@ class BroadcastJoin(Operator, frozen=True):
         return *self.spec.left.functions, *self.spec.right.functions
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return self.probe(JoinTable(self), items)
+        if self.spec.filters:
+            return self._filter(items)
+        return self._probe(items)
 
-    def probe(self, table: "JoinTable", items: Iterator[object]) -> Iterator[object]:
+    def _filter(self, items: Iterator[object]) -> Iterator[object]:
+        right_kinds: set[Kind] = set()
+        is_null = _KeyTypes(right_kinds.update).is_null
+        rights = (record for record in _broadcast(self.edges) if type(record) is not _Dropped)
+        right_keys = {_lookup_key(key) for key, _ in self.spec.right.pairs(rights) if not is_null(key)}
+        is_null = _KeyTypes(partial(_check_types, self.spec, right=right_kinds)).is_null
+        keeps_matched = self.spec.how == "semi"
+        for key, record in self.spec.left.pairs(items):
+            is_matched = not is_null(key) and _lookup_key(key) in right_keys
+            if is_matched == keeps_matched:
+                yield record
+
+    def _probe(self, items: Iterator[object]) -> Iterator[object]:
+        table = _JoinTable(self)
         reader = KeyReader(self.spec.left)
+        items = reader.prepare(items)
         first = list(islice(items, 1))
         example = None
         if first:
@@ -545,10 +600,15 @@ class BroadcastJoin(Operator, frozen=True):
         for record in chain(first, items):
             try:
                 key = read(record)
-                matches = find(key)
             except Exception as error:
                 key = reader.recover(record, error)
                 read = reader.read
+            try:
+                matches = find(key)
+            except (
+                TypeError,
+                ValueError,
+            ):  # `join` converts or refuses a key that a dict cannot take.
                 yield from table.join(key, record)
                 continue
             if matches is not None and is_confirmed and type(record) is dict and has_no_clash(record):
@@ -561,7 +621,7 @@ class BroadcastJoin(Operator, frozen=True):
                 yield table.merger.only_left(record)
 
 
-class JoinTable:
+class _JoinTable:
     """The right side of a broadcast join: its `records`, and their `keys`, with None for those that join nothing.
 
     `rows` is a shortcut, with the added fields of the right rows by key. It is empty unless all right records are rows,
@@ -575,7 +635,7 @@ class JoinTable:
         left = Summary()
         for packed in _broadcast(join.summary_edges):
             left.add_packed(packed)
-        self._left_types = _KeyTypes(self._check_types)
+        self._left_types = _KeyTypes(partial(_check_types, join.spec, right=self._right.kinds))
         self.settled_types: set[type] = set()
         records = []
         dropped = defaultdict[str, Summary](Summary)
@@ -636,6 +696,7 @@ class JoinTable:
         """Return the results for any left record."""
         if type(key) in _PLAIN_KEYS and (self.rows or not self.records):
             self.settled_types.add(type(key))
+        key = canonical(key)
         if self._left_types.is_null(key):
             key = None
         else:
@@ -652,12 +713,6 @@ class JoinTable:
         if self._join.spec.how == "left":
             return [self.merger.only_left(left)]
         return ()
-
-    def example_from(self, left: Fields) -> Fields:
-        """Check the key of a left row as `join` does, and return a row with the fields of its results."""
-        for key, _ in self._join.spec.left.pairs(iter([left])):
-            self._left_types.is_null(key)
-        return left | dict.fromkeys(self.merger.added_names)
 
     @cached_property
     def _matches(self) -> dict[object, list[Match]]:
@@ -689,12 +744,14 @@ class JoinTable:
             return keys
         return [None if is_null(key) else _lookup_key(key) for key in keys]
 
-    def _check_types(self, kinds: set[Kind]) -> None:
-        for message, is_disproved in _type_errors(self._join.spec, kinds, self._right.kinds):
-            if is_disproved:
-                refute(message)
-            else:
-                suspect(message)
+
+def _check_types(spec: JoinSpec, left: set[Kind], *, right: set[Kind]) -> None:
+    """Report whether some left keys of a broadcast join can match. Other tasks may have keys of other types."""
+    for message, is_disproved in _type_errors(spec, left, right):
+        if is_disproved:
+            refute(message)
+        else:
+            suspect(message)
 
 
 def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:

@@ -1,0 +1,266 @@
+"""The reducers of `aggregate`, as folds of Python values.
+
+`fold_of` replaces the reducers for which a job has special support in the shuffle, and those whose results in a dataset
+must equal those of Arrow columns. Map tasks only `gather`. A reduce task merges their partial results one at a time, so
+a fold may move its state to disk there.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import tempfile
+from array import array
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+from decimal import Decimal
+from numbers import Real
+from typing import IO, TYPE_CHECKING, Any
+
+from jobrunner.dataset.keys import frozen, pinned, unpinned
+from jobrunner.formats.lazy import np
+from jobrunner.functions.context import task
+from jobrunner.functions.reducers import (
+    BuiltinReducer,
+    Collect,
+    Count,
+    Distinct,
+    Max,
+    Mean,
+    Min,
+    Quantile,
+    Reducer,
+    TopK,
+)
+
+if TYPE_CHECKING:
+    import sqlite3
+
+    from jobrunner.encoding.arrow import Words
+
+_SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
+_HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
+_DIGIT_BITS = 16  # Of a number's 64 bits, those that one pass over a file determines.
+_SIGN = 1 << 63
+
+
+def fold_of(reducer: Reducer) -> BuiltinReducer:
+    """Return the fold for a reducer. It names no field, so it holds none of the user's functions."""
+    if isinstance(reducer, Collect):
+        return _Collected()
+    if isinstance(reducer, Distinct):
+        return _DistinctSet()
+    if isinstance(reducer, Mean):
+        return _FloatMean()
+    if isinstance(reducer, Quantile):
+        return _Quantile(float(reducer.q))
+    if isinstance(reducer, TopK):
+        return _ByInstant(TopK(reducer.count))
+    if isinstance(reducer, Min | Max):
+        return _ByInstant(type(reducer)())
+    return type(reducer)()
+
+
+def empty_result(fold: BuiltinReducer) -> object:
+    """Return the result of a fold for no values."""
+    if isinstance(fold, _ByInstant):
+        fold = fold.choice
+    if isinstance(fold, Count | _DistinctSet):
+        return 0
+    if isinstance(fold, TopK | _Collected):
+        return []
+    return None
+
+
+class _Collected(BuiltinReducer, frozen=True):
+    def gather(self, values: list[object]) -> list[object]:
+        return list(values)
+
+    def merge(self, left: list[object], right: list[object]) -> list[object]:
+        left += right
+        return left
+
+
+class _FloatMean(Mean, frozen=True):
+    def finish(self, partial: Any) -> Any:
+        total, count = partial
+        if type(total) is int or type(total) is Decimal:
+            return float(total) / count
+        return super().finish(partial)
+
+
+class _ByInstant(BuiltinReducer, frozen=True):
+    """Min, Max or TopK, for which times with a zone compare as instants."""
+
+    choice: BuiltinReducer
+
+    def gather(self, values: list[object]) -> object:
+        if any(issubclass(kind, datetime | tuple) for kind in set(map(type, values))):
+            values = list(map(pinned, values))
+        return self.choice.gather(values)
+
+    def merge(self, left: object, right: object) -> object:
+        return self.choice.merge(left, right)
+
+    def finish(self, partial: Any) -> object:
+        if isinstance(self.choice, TopK):
+            return list(map(unpinned, partial))
+        return unpinned(partial)
+
+
+# --- Quantile --------------------------------------------------------------------------------------------------------
+
+
+class _Quantile(BuiltinReducer, frozen=True):
+    """A partial result has the float64 values that are not NaN, as bytes."""
+
+    q: float
+
+    def gather(self, values: list[Any]) -> bytes:
+        for kind in set(map(type, values)):
+            if kind is bool or not issubclass(kind, Real | Decimal) or kind.__name__ == "timedelta64":
+                raise TypeError("a quantile needs numbers")
+        numbers = [number + 0.0 for number in map(float, values) if number == number]  # The sum turns -0.0 into 0.0.
+        return array("d", numbers).tobytes()
+
+    def merge(self, left: bytes | _SpillingNumbers, right: bytes) -> _SpillingNumbers:
+        if isinstance(left, bytes):
+            left = _SpillingNumbers(left)
+        left.add(right)
+        return left
+
+    def finish(self, partial: bytes | _SpillingNumbers) -> float:
+        if isinstance(partial, bytes):
+            partial = _SpillingNumbers(partial)
+        if not partial.count:
+            return math.nan
+        position = self.q * (partial.count - 1)
+        rank = math.floor(position)
+        fraction = position - rank
+        low, high = partial.select([rank, math.ceil(position)])
+        if fraction == 0 or low == high:
+            return low
+        return low + (high - low) * fraction
+
+
+class _SpillingNumbers:
+    """Floats that move to a temporary file whenever they are many."""
+
+    def __init__(self, data: bytes) -> None:
+        self.count = 0
+        self._held = array("d")
+        self._file: IO[bytes] | None = None
+        self.add(data)
+
+    def add(self, data: bytes) -> None:
+        self._held.frombytes(data)
+        self.count += len(data) // self._held.itemsize
+        if len(self._held) > _HELD_NUMBERS_MAX:
+            self._spill()
+
+    def select(self, ranks: list[int]) -> list[float]:
+        """Return the numbers at these positions in ascending order, and release the file."""
+        if self._file is None:
+            ordered = sorted(self._held)
+            return [ordered[rank] for rank in ranks]
+        with self._spill() as file:
+            return [_select_in_file(file, rank) for rank in ranks]
+
+    def _spill(self) -> IO[bytes]:
+        if self._file is None:
+            self._file = tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see select()
+        self._file.write(self._held)
+        self._held = array("d")
+        return self._file
+
+
+def _select_in_file(file: IO[bytes], rank: int) -> float:
+    """Return the float of a rank by radix selection: each pass counts the next digit of the remaining candidates."""
+    digits = 1 << _DIGIT_BITS
+    prefix = 0
+    for shift in range(64 - _DIGIT_BITS, -1, -_DIGIT_BITS):
+        counts = np.zeros(digits, np.int64)
+        for words in _ordered_words(file):
+            heads = words >> np.uint64(shift)
+            candidates = heads[heads >> np.uint64(_DIGIT_BITS) == np.uint64(prefix)]
+            counts += np.bincount((candidates % np.uint64(digits)).astype(np.int64), minlength=digits)
+        digit = int(np.searchsorted(np.cumsum(counts), rank, side="right"))
+        rank -= int(counts[:digit].sum())
+        prefix = prefix * digits + digit
+    word = np.array([prefix], np.uint64)
+    bits = np.where(word >= np.uint64(_SIGN), word ^ np.uint64(_SIGN), ~word)
+    return float(bits.view(np.float64)[0])
+
+
+def _ordered_words(file: IO[bytes]) -> Iterator[Words]:
+    """Yield the floats of a file as unsigned integers that have the same order."""
+    file.seek(0)
+    while data := file.read(8 * _HELD_NUMBERS_MAX):
+        bits = np.frombuffer(data, np.uint64)
+        yield np.where(bits >= np.uint64(_SIGN), ~bits, bits | np.uint64(_SIGN))
+        task().progress()
+
+
+# --- Distinct --------------------------------------------------------------------------------------------------------
+
+
+class _DistinctSet(BuiltinReducer, frozen=True):
+    """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
+
+    def gather(self, values: list[object]) -> list[bytes]:
+        from jobrunner.functions.keys import UnsupportedKey, encode_keys
+
+        try:
+            encoded = encode_keys(list(map(frozen, values)))
+        except UnsupportedKey as error:
+            raise TypeError(str(error)) from error
+        return list(dict.fromkeys(encoded.to_pylist()))
+
+    def merge(self, left: list[bytes] | _SpillingSet, right: list[bytes]) -> _SpillingSet:
+        if not isinstance(left, _SpillingSet):
+            left = _SpillingSet(left)
+        left.update(right)
+        return left
+
+    def finish(self, partial: list[bytes] | _SpillingSet) -> int:
+        if isinstance(partial, _SpillingSet):
+            return partial.count()
+        return len(partial)
+
+
+class _SpillingSet:
+    """A set of bytes that moves to a temporary SQLite table whenever it grows large."""
+
+    def __init__(self, values: Iterable[bytes]) -> None:
+        self._values = set(values)
+        self._database: sqlite3.Connection | None = None
+        self._path = ""
+
+    def update(self, values: Iterable[bytes]) -> None:
+        self._values.update(values)
+        if len(self._values) > _SET_VALUES_MAX:
+            self._spill()
+
+    def count(self) -> int:
+        """Return the number of values, and release the table."""
+        if self._database is None:
+            return len(self._values)
+        self._spill()
+        (total,) = self._database.execute("SELECT count(*) FROM seen").fetchone()
+        self._database.close()
+        os.unlink(self._path)
+        return int(total)
+
+    def _spill(self) -> None:
+        import sqlite3
+
+        if self._database is None:
+            descriptor, self._path = tempfile.mkstemp(dir=task().scratch_directory)
+            os.close(descriptor)
+            self._database = sqlite3.connect(self._path)
+            self._database.executescript(
+                "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; CREATE TABLE seen (v PRIMARY KEY) WITHOUT ROWID"
+            )
+        self._database.executemany("INSERT OR IGNORE INTO seen VALUES (?)", zip(sorted(self._values)))
+        self._values.clear()
+        task().progress()

@@ -1,0 +1,399 @@
+"""Operators on both sides of a shuffle by key: those of `aggregate`, `map_groups`, `distinct` and `sort`.
+
+aggregate    Project ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
+map_groups   ByKey or ByKeyThenOrder ─► shuffle ─► MapGroups
+distinct     ByKey or ByValue ─► First() ─► shuffle ─► FirstOfGroups
+sort         ByOrder ─► shuffle by range ─► Ungroup
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, islice
+from operator import itemgetter
+from types import NoneType
+from typing import Any
+
+import msgspec
+
+from jobrunner.dataset.keys import (
+    CANONICAL_TYPES,
+    Field,
+    Key,
+    KeyReader,
+    canonical,
+    frozen,
+    parse_field,
+    sort_encoder,
+    unpinned,
+)
+from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of
+from jobrunner.dataset.records.folds import empty_result, fold_of
+from jobrunner.encoding.missing import is_missing, may_be_missing
+from jobrunner.errors import Fatal, SpecError
+from jobrunner.formats.lazy import object_reuse
+from jobrunner.formats.values.fields import as_row
+from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
+
+_CHUNK_VALUES = 2_048  # Values that are folded at once in a reduce task.
+_CHUNK_RECORDS = 32  # Records that are unpickled at once.
+
+
+class Keyed(Operator, frozen=True):
+    """An operator that reads a key of each record."""
+
+    key: Key
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.key.functions
+
+
+class ByKey(Keyed, frozen=True):
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+        return self.key.pairs(items)
+
+
+# --- distinct --------------------------------------------------------------------------------------------------------
+
+
+class ByValue(Keyed, frozen=True):
+    """Pairs whose keys may also be lists, dicts and other values that are not valid keys of a shuffle."""
+
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+        return ((frozen(key), record) for key, record in self.key.pairs(items))
+
+
+class FirstOfGroups(Operator, frozen=True):
+    def run(self, items: Iterator[Group]) -> Iterator[object]:
+        return (next(values) for _, values in items)
+
+
+# --- sort ------------------------------------------------------------------------------------------------------------
+
+
+class ByOrder(Keyed, frozen=True):
+    """Pairs whose keys are in the order of `sort`. With `count`, only those that can be among the first `count`."""
+
+    descending: bool | tuple[bool, ...] = False
+    count: int = 0
+
+    def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
+        encode = sort_encoder(self.descending)
+        pairs = ((encode(key), record) for key, record in self.key.pairs(items))
+        if self.count:
+            return self._smallest(pairs)
+        return pairs
+
+    def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
+        kept: list[tuple[bytes, object]] = []
+        bound = b"\xff"
+        for key, record in pairs:
+            if key < bound:
+                kept.append((key, object_reuse.copy_if_mutable(record)))
+                if len(kept) == 2 * self.count:
+                    kept = sorted(kept, key=itemgetter(0))[: self.count]
+                    bound, _ = kept[-1]
+        yield from sorted(kept, key=itemgetter(0))[: self.count]
+
+
+# --- map_groups ------------------------------------------------------------------------------------------------------
+
+
+class ByKeyThenOrder(Keyed, frozen=True):
+    """Pairs for a shuffle that sorts values. A value is the record's rank, in which ties are broken, and its pickle."""
+
+    order: Key
+    descending: bool | tuple[bool, ...] = False
+    branch: int = 0
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return *self.key.functions, *self.order.functions
+
+    def for_branch(self, branch: int) -> "ByKeyThenOrder":
+        return msgspec.structs.replace(self, branch=branch)
+
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+        from jobrunner.functions.pickling import RowPickler
+
+        keys = KeyReader(self.key)
+        orders = KeyReader(self.order)
+        encode = sort_encoder(self.descending)
+        dump = RowPickler().dump
+        records = orders.prepare(keys.prepare(items))
+        for record, position in zip(records, positions(self.branch), strict=False):
+            key = keys.key_of(record)
+            order = orders.key_of(record)
+            yield key, (encode(order) + position, dump(record))
+
+
+class MapGroups(Apply, frozen=True):
+    is_sorted: bool = False  # The values are those of ByKeyThenOrder.
+
+    method = "map_groups"
+
+    def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
+        from jobrunner.shuffle.kernels.groups import read_once
+
+        for key, records in items:
+            key = unpinned(key)
+            if self.is_sorted:
+                records = read_once(_unpickled(iter(records)))
+                records.key = key
+            yield from self.several(call(key, records))
+
+    def several(self, result: object) -> Iterable[object]:
+        if isinstance(result, tuple):
+            raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
+        if as_row(result) is None:
+            return records_of(result, self.method)
+        return (result,)
+
+
+def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
+    from jobrunner.functions.pickling import load_rows
+
+    while data := b"".join(map(itemgetter(1), islice(values, _CHUNK_RECORDS))):
+        yield load_rows(data)
+
+
+# --- aggregate -------------------------------------------------------------------------------------------------------
+
+
+def aggregating(key: Key, reducers: Mapping[str, Reducer]) -> tuple["Project", "Aggregation", "FinishAggregation"]:
+    """Return the operator before the shuffle, the combine function, and the operator after it. Raises SpecError.
+
+    A key without fields and without a function needs a single reduce task.
+    """
+    if len(set(key.names)) < len(key.names):
+        raise SpecError(f"{key.method}: found {key}, whose fields would be named {list(key.names)}; rename one")
+    fields: list[Field] = []
+    results = []
+    for name, reducer in reducers.items():
+        field = parse_field(reducer.field)
+        column = 0  # Count() reads nothing, since every column has a value for each record.
+        if field is not None or not isinstance(reducer, Count):
+            column = _column_for(field, fields)
+        shown_field = ""
+        if field is not None:
+            shown_field = repr(field)
+        result = _Result(
+            name=name,
+            kind=type(reducer).__name__,
+            field=shown_field,
+            fold=fold_of(reducer),
+            column=column,
+            keeps_none=field is None or isinstance(reducer, First | Collect),
+        )
+        results.append(result)
+    inputs = None
+    if fields:
+        inputs = Key("aggregate", tuple(fields), is_tuple=len(fields) > 1)
+    aggregation = Aggregation(tuple(results), has_tuples=len(fields) > 1)
+    return Project(key, inputs), aggregation, FinishAggregation(aggregation, key.names, key.is_tuple)
+
+
+def _column_for(field: Field, fields: list[Field]) -> int:
+    """Return the position of a field in a list, to which it is appended if it is new."""
+    for position, other in enumerate(fields):
+        if other is field or (isinstance(field, str) and isinstance(other, str) and field == other):
+            return position
+    fields.append(field)
+    return len(fields) - 1
+
+
+class Project(Keyed, frozen=True):
+    """Pairs of a key and the fields that the reducers read. If they read none, the value is None."""
+
+    inputs: Key | None
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        if self.inputs is None:
+            return self.key.functions
+        return *self.key.functions, *self.inputs.functions
+
+    @property
+    def fields_read(self) -> tuple[str, ...]:
+        """The names of all fields that it reads, or none if it needs whole records."""
+        names = self.key.columns
+        more: tuple[str, ...] | None = ()
+        if self.inputs is not None:
+            more = self.inputs.columns
+        if names is None or more is None:
+            return ()
+        return tuple(dict.fromkeys(names + more))
+
+    def run(self, items: Iterator[object]) -> Iterator[Pair]:
+        keys = KeyReader(self.key)
+        items = keys.prepare(items)
+        read_key = keys.read
+        values = None
+        read_value = None
+        if self.inputs is not None:
+            values = KeyReader(self.inputs)
+            items = values.prepare(items)
+            read_value = values.read
+        value = None
+        for record in items:
+            try:
+                key = read_key(record)
+            except Exception as error:
+                key = keys.recover(record, error)
+                read_key = keys.read
+            if type(key) is tuple:
+                for item in key:
+                    if type(item) not in CANONICAL_TYPES:
+                        key = canonical(key)
+                        break
+            elif type(key) not in CANONICAL_TYPES:
+                key = canonical(key)
+            if read_value is not None:
+                try:
+                    value = read_value(record)
+                except Exception as error:
+                    assert values is not None
+                    value = values.recover(record, error)
+                    read_value = values.read
+            yield key, value
+
+
+class Partials(list[tuple[object, ...]]):
+    """The partial results of a group, one for each reducer. Each is in a tuple, which is empty without values."""
+
+
+class _Result(msgspec.Struct, frozen=True):
+    """One reducer of an aggregation. `kind` and `field` are for messages, and `field` is empty for whole records."""
+
+    name: str
+    kind: str
+    field: str
+    fold: BuiltinReducer
+    column: int  # The index of its input in the values of `Project`.
+    keeps_none: bool
+
+    def refuse(self, key: object, value: object, error: TypeError) -> Fatal:
+        fix = ""
+        is_name = self.field.startswith(("'", '"'))
+        if self.kind in ("Sum", "Mean", "Quantile") and isinstance(value, str) and is_name:
+            fix = f'; to read a CSV column as numbers, pass types={{"{self.field[1:-1]}": "int64"}} or "float64"'
+        elif not self.field and (row := as_row(value)) is not None:
+            example = next(iter(row), "x")
+            fix = f'; name a field, as in {self.kind}(field="{example}")'
+        found = f"{value!r:.200} of type {type(value).__name__}, in the group {unpinned(key)!r:.200}"
+        return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {found}: {error}{fix}")
+
+
+class Aggregation(msgspec.Struct, frozen=True):
+    """The reducers of one `aggregate` call, which also serve as its combine function."""
+
+    results: tuple[_Result, ...]
+    has_tuples: bool  # Each value of `Project` has several inputs.
+
+    __jobrunner_functions__ = ()
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(result.name for result in self.results)
+
+    @property
+    def __name__(self) -> str:
+        return "aggregate"
+
+    def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
+        yield key, self._gather(key, list(values))
+
+    def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
+        """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
+        total: Partials | None = None
+        for are_combined, run in groupby(values, Partials.__instancecheck__):
+            if not are_combined:
+                run = self._gathered(key, run)
+            for partials in run:
+                if total is None:
+                    total = partials
+                else:
+                    self._merge(key, total, partials)
+        if total is None:
+            total = Partials([()] * len(self.results))
+        finished = []
+        for result, partial in zip(self.results, total, strict=True):
+            if partial:
+                finished.append(result.fold.finish(*partial))
+            else:
+                finished.append(empty_result(result.fold))
+        return finished
+
+    def _gathered(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
+        while chunk := list(islice(values, _CHUNK_VALUES)):
+            yield self._gather(key, chunk)
+
+    def _gather(self, key: object, values: list[Any]) -> Partials:
+        """Return the partial results for values from `Project`. Raises Fatal."""
+        partials = Partials()
+        for result in self.results:
+            column = values
+            if self.has_tuples:
+                column = list(map(itemgetter(result.column), values))
+            if result.field:
+                column = _field_values(column, keeps_none=result.keeps_none)
+            if not column:
+                partials.append(())
+                continue
+            try:
+                partials.append((result.fold.gather(column),))
+            except TypeError as error:
+                raise result.refuse(key, _first_refused(result.fold, column), error) from None
+        return partials
+
+    def _merge(self, key: object, left: Partials, right: Partials) -> None:
+        """Add `right` to `left`. Raises Fatal."""
+        for number, result in enumerate(self.results):
+            if left[number] and right[number]:
+                try:
+                    left[number] = (result.fold.merge(*left[number], *right[number]),)
+                except TypeError as error:
+                    raise result.refuse(key, right[number][0], error) from None
+            elif right[number]:
+                left[number] = right[number]
+
+
+def _field_values(values: list[object], *, keeps_none: bool) -> list[object]:
+    """Return the values that a reducer receives of a field. Missing values of pandas and numpy count as None."""
+    kinds = set(map(type, values))
+    if not kinds <= CANONICAL_TYPES and any(map(may_be_missing, kinds)):
+        values = [None if is_missing(value) else value for value in values]
+        kinds.add(NoneType)
+    if NoneType in kinds and not keeps_none:
+        return [value for value in values if value is not None]
+    return values
+
+
+def _first_refused(fold: BuiltinReducer, values: Sequence[object]) -> object:
+    for value in values:
+        try:
+            fold.gather([values[0], value])
+        except TypeError:
+            return value
+    return values[-1]
+
+
+class FinishAggregation(Operator, frozen=True):
+    """One row for each group. `key_names` has one name unless the key `is_tuple`, or none for a single group of all."""
+
+    aggregation: Aggregation
+    key_names: tuple[str, ...]
+    is_tuple: bool
+
+    def run(self, items: Iterator[Group]) -> Iterator[dict[str, object]]:
+        names = (*self.key_names, *self.aggregation.names)
+        reduce = self.aggregation.reduce
+        if not self.key_names:
+            everything = (value for _, values in items for value in values)
+            yield dict(zip(names, reduce((), everything), strict=True))
+            return
+        for key, values in items:
+            if self.is_tuple:
+                row = (*unpinned(key), *reduce(key, values))
+            else:
+                row = (unpinned(key), *reduce(key, values))
+            yield dict(zip(names, row, strict=True))

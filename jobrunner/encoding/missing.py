@@ -1,0 +1,17 @@
+"""The missing values of pandas and numpy, which count as None. They are recognized without importing either."""
+
+_PANDAS_TYPES = frozenset({"NaTType", "NAType"})
+_NUMPY_TYPES = frozenset({"datetime64", "timedelta64"})
+
+
+def may_be_missing(kind: type) -> bool:
+    """Return whether `is_missing` is true for some value of a type."""
+    return kind.__name__ in _PANDAS_TYPES or kind.__name__ in _NUMPY_TYPES
+
+
+def is_missing(value: object) -> bool:
+    """Return whether a value is pandas' NA or NaT, or numpy's NaT. A NaN is a number, and is not missing."""
+    name = type(value).__name__
+    if name in _NUMPY_TYPES:
+        return bool(value != value)
+    return name in _PANDAS_TYPES
