@@ -147,9 +147,11 @@ def _first_fields(format: object, file: InputFile) -> Sequence[str]:
         if not isinstance(row, dict):
             return ()
         return (*file_columns(file), *row)
-    header = next(csv.reader([line], delimiter=format.delimiter, quotechar=format.quote or None), [])
+    header = next(csv.reader([line], delimiter=format.delimiter_of(file), quotechar=format.quote or None), [])
     if format.columns:
-        return *format.columns, *file_columns(file)
+        return format.columns
+    if format.names:
+        return *format.names, *file_columns(file)
     if not format.has_header:
         header = [f"f{number}" for number in range(len(header))]
     return *header, *file_columns(file)

@@ -42,7 +42,10 @@ def read_csv(urls: Urls, **options: object) -> Dataset[Row]:
 
 
 def read_json(urls: Urls, **options: object) -> Dataset[Any]:
-    """Return the value on each line of JSON Lines files. `options` are those of `JsonLines`."""
+    """Return the value on each line of JSON Lines files, or the items of files that hold one JSON array.
+
+    `options` are those of `JsonLines`, such as `schema`.
+    """
     return _read("read_json", urls, _format("read_json", JsonLines, options))
 
 

@@ -78,7 +78,8 @@ class BadRecords:
         for url, group in groupby(self._kept, key=lambda one: one.position.url):
             kept = list(group)
             offsets = [one.position.offset for one in kept]
-            for one, line in zip(kept, _line_numbers(url, kept[0].plan, offsets), strict=True):
+            lines = line_numbers(url, kept[0].plan.format, offsets, encoding=kept[0].plan.encoding)
+            for one, line in zip(kept, lines, strict=True):
                 rows.append({"json": _as_json(one, line)})
         return rows
 
@@ -132,16 +133,16 @@ def _as_json(kept: _KeptRecord, line: int | None) -> str:
     return msgspec.json.encode(entry).decode()
 
 
-def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator[int | None]:
+def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: str) -> Iterator[int | None]:
     """Yield the 1-based number of the line that starts at each offset. `offsets` must be ascending.
 
     Yields None if the format is not line-based or the offset is too large.
     """
-    if not isinstance(plan.format, LineFormat):
+    if not isinstance(format, LineFormat):
         yield from (None for _ in offsets)
         return
     with open_input(url) as file:
-        text = open_text(file, url, encoding=plan.format.encoding or plan.encoding)
+        text = open_text(file, url, encoding=format.encoding or encoding)
         position = text.first
         line = 1
         data = text.ahead
@@ -156,7 +157,7 @@ def _line_numbers(url: str, plan: InputPlan, offsets: Iterable[int]) -> Iterator
                 data = data[offset - position :]
                 if not some:
                     break  # The file was truncated; its reader will report that.
-                line += plan.format.count_line_ends(some, before)
+                line += format.count_line_ends(some, before)
                 position += len(some)
                 before = some[-1:]
             yield line

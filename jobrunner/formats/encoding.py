@@ -82,6 +82,8 @@ _PLAIN = Content()
 
 def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
     """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
+    if is_zip(url):
+        return Content("zip")
     is_plain_text = _TEXT.fullmatch(head) and not head.startswith((b"BZh", b"WARC"))
     if is_plain_text and not encoding and not compression_of(url):
         return _PLAIN
@@ -89,6 +91,11 @@ def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
     if codec:
         return Content(codec)
     return recognise_text(head, encoding=encoding)
+
+
+def is_zip(url: str) -> bool:
+    """Return True for a ZIP archive. Only the name can tell, because spreadsheets have the same magic number."""
+    return url.lower().endswith(".zip")
 
 
 def recognise_text(head: bytes, *, encoding: str = "") -> Content:

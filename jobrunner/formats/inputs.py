@@ -24,7 +24,7 @@ import msgspec
 from jobrunner.errors import BadInput, JobrunnerError, SpecError, TaskError
 from jobrunner.extras import Extra
 from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES, detect_compression
-from jobrunner.formats.lazy import arrow, compression, object_reuse, pa, value_batches
+from jobrunner.formats.lazy import arrow, compression, object_reuse, pa, value_batches, value_texts
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
 from jobrunner.storage.blobs import read_stored
@@ -192,6 +192,10 @@ class InputFormat:
         It runs in the submitter, for a dataset. The schema lacks the columns that only directory names hold. `files` is
         empty for input that does not consist of files. Raises SpecError, BadInput or OSError.
         """
+        return None
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> tuple[int, int] | None:
+        """Return upper bounds for the rows, and for the bytes of these columns in memory, or None. Internal."""
         return None
 
     def with_columns(self, schema: pa.Schema) -> InputFormat:
@@ -515,33 +519,31 @@ class _FileReader(_FormatReader):
 
     def _with_fields(self, records: list[Any]) -> list[Any]:
         own = {name for name in self._types if all(name in record for record in records if type(record) is dict)}
-        if not (columns := self._values(own)):
+        columns = {name: arrow.python_values(value)[0] for name, value in self._values(own).items()}
+        if not columns:
             return records
         return [{**columns, **record} if type(record) is dict else record for record in records]
 
     def _with_columns(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         for name, value in self._values(batch.schema.names).items():
-            batch = batch.append_column(name, pa.repeat(pa.scalar(value, self._types[name]), len(batch)))
+            batch = batch.append_column(name, pa.repeat(value[0], len(batch)))
         return batch
 
-    def _values(self, own: Container[str]) -> dict[str, object]:
-        """Return the values of the partition columns, except for the file's `own` columns. Raises BadInput."""
-        texts = file_columns(self._range.file)
-        url = self._range.file.url
-        values: dict[str, object] = {}
-        for name, kind in self._types.items():
-            if name in own:
-                continue
-            text = texts[name]
-            try:
-                if kind == "string":
-                    values[name] = text
-                else:
-                    values[name] = pa.scalar(text or None, "string").cast(kind).as_py()
-            except ValueError as error:
-                why = f"column {name} in its path: {text!r} is not a valid {kind}"
-                raise BadInput(f"{url}: {why}", url=url, offset=0) from error
-        return values
+    def _values(self, own: Container[str]) -> dict[str, pa.Array]:
+        """Return each partition column as an array of one value, except for the file's `own`. Raises BadInput."""
+        file = self._range.file
+        types = {name: value_texts.named_type(kind) for name, kind in self._types.items() if name not in own}
+        return {name: path_value(file, name, kind) for name, kind in types.items()}
+
+
+def path_value(file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
+    """Return the value of a file's partition column as an array of length one. Raises BadInput."""
+    text = file_columns(file)[name]
+    try:
+        return value_texts.parse_texts(arrow.text_column([text]), kind)
+    except value_texts.Misfit as error:
+        why = f"column {name} in its path: {text!r} is not a valid {kind}"
+        raise BadInput(f"{file.url}: {why}", url=file.url, offset=0) from error
 
 
 class _RecordShare(RecordReader):

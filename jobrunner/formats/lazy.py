@@ -8,8 +8,8 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
-    "arrow", "compression", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches",
-    "value_texts", "value_types",
+    "arrow", "compression", "json_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values",
+    "value_batches", "value_texts", "value_types",
 ]  # fmt: skip
 
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from jobrunner.encoding import arrow
     from jobrunner.formats.values import batches as value_batches
-    from jobrunner.formats.values import object_reuse
+    from jobrunner.formats.values import json_columns, object_reuse
     from jobrunner.formats.values import rows as row_values
     from jobrunner.formats.values import texts as value_texts
     from jobrunner.formats.values import types as value_types
@@ -46,6 +46,7 @@ else:
     pq = _LazyModule("pyarrow.parquet")
     arrow = _LazyModule("jobrunner.encoding.arrow")
     value_batches = _LazyModule("jobrunner.formats.values.batches")
+    json_columns = _LazyModule("jobrunner.formats.values.json_columns")
     object_reuse = _LazyModule("jobrunner.formats.values.object_reuse")
     row_values = _LazyModule("jobrunner.formats.values.rows")
     value_texts = _LazyModule("jobrunner.formats.values.texts")

@@ -53,6 +53,7 @@ _OPEN: dict[str, Callable[[BinaryIO], Any]] = {
     "lz4_hadoop": lambda file: _HadoopBlocks(file, decompress_lz4),
     "snappy": lambda file: _HadoopBlocks(file, decompress_snappy),
     "deflate": lambda file: _ZlibStreams(file),  # noqa: PLW0108 - defined below
+    "zip": lambda file: _open_zip(file),  # noqa: PLW0108 - defined below
 }
 
 
@@ -84,6 +85,12 @@ class DecompressedFile:
                 raise  # A real I/O error. For corrupt data, libraries raise OSError without an errno.
             text = f"{shown_url(self._url)}: cannot decompress, the file is corrupt or truncated: {error}"
             raise BadCompression(text, url=self._url) from error
+
+
+def _open_zip(file: BinaryIO) -> object:
+    from jobrunner.storage.zip_files import OnlyMember  # Few jobs need zipfile.
+
+    return OnlyMember(file)
 
 
 def gzip_decompressor() -> Any:

@@ -29,6 +29,7 @@ from jobrunner.system.portable import REMOTE_IO_ERROR
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
+RANGE_BYTES = 4 << 20
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
 _HDFS = ("hdfs", "viewfs")
@@ -145,8 +146,11 @@ def preload(urls: Iterable[str]) -> None:
                 pass
 
 
-def open_input(url: str) -> BinaryIO:
-    """Open a file for reading. Raises OSError, or SpecError if no library supports the URL."""
+def open_input(url: str, *, range_bytes: int = RANGE_BYTES) -> BinaryIO:
+    """Open a file for reading, in requests of `range_bytes` if it is remote.
+
+    Raises OSError, or SpecError if no library supports the URL.
+    """
     if is_blob_name(url):
         return open_blob(url)
     if is_local(url):
@@ -158,7 +162,7 @@ def open_input(url: str) -> BinaryIO:
     if file.bytes == UNSIZED or not info.get("has_ranges", True):
         return _fetched(filesystem, path, file.bytes)
     file_server = url if is_file_server(url) else ""
-    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, file_server=file_server))
+    return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, range_bytes=range_bytes, file_server=file_server))
 
 
 def has_ranges(url: str) -> bool:
@@ -309,8 +313,6 @@ def read_exactly(file: BinaryIO, size: int) -> bytes:
 #
 # Reading part of a large file therefore transfers at most two extra ranges. After a short range, the next one starts
 # where it ended. An empty range before EOF is an error.
-
-RANGE_BYTES = 4 << 20
 
 
 class RangedFile(io.RawIOBase):

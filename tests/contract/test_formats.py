@@ -128,7 +128,7 @@ def test_short_row_error_reports_position(tmp_path: Path) -> None:
     """A bare `list index out of range` is useless for a gigabyte file."""
     (tmp_path / "x").write_text("1;2\n\n3\n")
     with pytest.raises(BadInput, match="the line at byte 5: 1 fields, expected 2"):
-        read(tmp_path / "x", Csv(columns=("a", "b"), delimiter=";"))
+        read(tmp_path / "x", Csv(names=("a", "b"), delimiter=";"))
 
 
 def test_json_lines_are_parsed_as_values(tmp_path: Path) -> None:
@@ -378,7 +378,7 @@ def test_partition_columns_are_added_to_records(tmp_path: Path) -> None:
     ("shape", "text", "expected"),
     [
         (Csv(), "a\n1\n\n2\n", [{"a": "1"}, {"a": ""}, {"a": "2"}]),
-        (Csv(columns=("x",), header=True), "a\n1\n", [{"x": "1"}]),
+        (Csv(names=("x",), header=True), "a\n1\n", [{"x": "1"}]),
         (Csv(header=False), "1,2\n3,4\n", [{"f0": "1", "f1": "2"}, {"f0": "3", "f1": "4"}]),
         (Csv(), '"a\nb",c\n1,2\n', [{"a\nb": "1", "c": "2"}]),
         (Csv(quote=""), 'a,b\n5" pipe,"x\n', [{"a": '5" pipe', "b": '"x'}]),

@@ -18,6 +18,7 @@ from jobrunner.formats.outputs import (
     RowWriter,
     StoredPart,
 )
+from jobrunner.formats.schemas import describe_schema, is_described_schema, load_schema
 from jobrunner.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 
 _READ_ROWS = 4_096
@@ -32,7 +33,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.schema is None or _is_serialized(self.schema):
+        if self.schema is None or is_described_schema(self.schema):
             return
         word = type(self).__name__
         if not isinstance(self.schema, pa.Schema):
@@ -50,19 +51,10 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
                 raise SpecError(f"{word}: found {found}, allowed: text, integers and dates (date32)")
 
     def row_schema(self) -> pa.Schema | None:
-        if _is_serialized(self.schema):
-            return row_values.decode_arrow_schema(self.schema["arrow"])
-        return self.schema
+        return load_schema(self.schema)
 
     def described_schema(self) -> object:
-        """Return `schema` as a JSON value."""
-        if self.schema is None or _is_serialized(self.schema):
-            return self.schema
-        return {"arrow": row_values.encode_arrow_schema(self.schema)}
-
-
-def _is_serialized(schema: object) -> bool:
-    return type(schema) is dict and list(schema) == ["arrow"] and type(schema["arrow"]) is str
+        return describe_schema(self.schema)
 
 
 class TableRowWriter(RowWriter):

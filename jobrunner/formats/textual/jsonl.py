@@ -1,22 +1,23 @@
 """JSON Lines: Python values or lossless record batches on input, and one object per row or pair on output.
 
 Each value is one line, so any byte range can be read independently. Blank lines are skipped. Invalid JSON raises
-BadInput.
+BadInput. `json_documents.py` turns an array or indented objects into such lines.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, BinaryIO, Literal
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import repeat
+from typing import Any, BinaryIO, Literal, cast
 
 import msgspec
 
-from jobrunner.formats.inputs import (
-    ByteRange,
-    RecordReader,
-)
-from jobrunner.formats.lazy import arrow, np, pa, row_values, value_batches, value_types
+from jobrunner.errors import SpecError
+from jobrunner.formats.encoding import ENDLESS, recognise
+from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader, path_value, rows_of, wrongly_split
+from jobrunner.formats.lazy import arrow, json_columns, np, pa, row_values, value_batches, value_texts, value_types
 from jobrunner.formats.outputs import (
     BadOutput,
     PartitionedFormat,
@@ -27,7 +28,10 @@ from jobrunner.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
-from jobrunner.formats.textual.lines import BatchReader, LineFormat, LineReader, check_column_types, split_lines
+from jobrunner.formats.schemas import describe_schema, is_described_schema, load_schema
+from jobrunner.formats.textual.json_documents import DocumentLines, is_document
+from jobrunner.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
+from jobrunner.formats.textual.sizes import text_table_size
 from jobrunner.formats.textual.text import (
     NotingTexts,
     NotingWriter,
@@ -37,17 +41,29 @@ from jobrunner.formats.textual.text import (
 )
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.column_types import WHOLE_ROW, ColumnType
-from jobrunner.storage.partition_columns import file_columns, typed_values
+from jobrunner.spec.plan_values import InputFile
+from jobrunner.storage.filesystem import read_exactly
+from jobrunner.storage.partition_columns import file_column_types, file_columns, typed_values
 
 _decoder = msgspec.json.Decoder()
+_decoder_of_digits = msgspec.json.Decoder(float_hook=str)
 _encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
 _EXACT = 1 << 53  # A float represents every integer up to this one exactly.
 
 
-class JsonLines(PartitionedFormat, LineFormat, frozen=True):
-    """One JSON value per line.
+class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
+    """The keyword-only options of JsonLines."""
 
+    schema: Any = None  # A pyarrow.Schema. In a decoded plan, it is serialized.
+    _scanned: tuple[str, ...] | None = None  # The names that `with_columns` was given.
+
+
+class JsonLines(_JsonKeywords, LineFormat, frozen=True):
+    """One JSON value per line. On input, a file may also hold one array of values, or indented objects.
+
+    `schema` (input only, keyword-only) is a `pyarrow.Schema` for objects. A missing field is None, and dates and times
+    are ISO text. An object with another field, or with a value that its type cannot hold, is a bad record.
     `types` (input only) fixes the type of all numbers in a column, at any depth: {"price": "float64"} reads 10 as 10.0.
     `partition_by` (output only, keyword-only) is as for Parquet.
     """
@@ -61,9 +77,43 @@ class JsonLines(PartitionedFormat, LineFormat, frozen=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_column_types("JsonLines", self.types)
+        for name, kind in self.types.items():
+            if kind not in ("int64", "float64"):
+                allowed = "int64 or float64; schema= takes any type"
+                raise SpecError(f"JsonLines: found type {kind!r} of column {name!r}, allowed: {allowed}")
+        if self.schema is None or is_described_schema(self.schema):
+            return
+        if not isinstance(self.schema, pa.Schema) or len(set(self.schema.names)) < len(self.schema):
+            allowed = 'a pyarrow.Schema with different names, such as pyarrow.schema([("id", "int64")])'
+            raise SpecError(f"JsonLines: found schema {self.schema!r:.200}, allowed: {allowed}")
+        if self.types:
+            raise SpecError("JsonLines: found both schema and types, allowed: one of them")
+
+    def described_schema(self) -> object:
+        return describe_schema(self.schema)
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        return load_schema(self.schema)
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> tuple[int, int] | None:
+        encoding = self.encoding or context.encoding
+        return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
+
+    def with_columns(self, schema: pa.Schema) -> JsonLines:
+        return msgspec.structs.replace(self, _scanned=tuple(schema.names))
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        if self.schema is None:  # JsonReader adds them.
+            return {}
+        return file_column_types(file)
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        content = recognise(head, file.url, encoding=self.encoding)
+        return not content.whole and not is_document(head[content.mark :], file.link or file.url)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        if self.schema is not None:
+            return TypedJsonReader(stream, byte_range, self)
         if byte_range.context.batches:
             return JsonBatchReader(stream, byte_range, self)
         return JsonReader(stream, byte_range, self)
@@ -115,6 +165,22 @@ class JsonReader(LineReader):
         numbers = [number for number, text in enumerate(self._data.split(b"\n")) if text.strip(_BLANK.encode())]
         return super().position(numbers[record])
 
+    def _open(self) -> tuple[BinaryIO, int, int, int]:
+        file, size, start, end = super()._open()
+        if start:
+            return file, size, start, end
+        head = self._text.ahead
+        if head.lstrip().startswith(b"["):  # The end of the first line tells whether more lines follow.
+            head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
+            self._text = msgspec.structs.replace(self._text, ahead=head)
+        if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
+            return file, size, start, end
+        if end < size:
+            raise wrongly_split(self.url)
+        lines = DocumentLines(file, self.url, is_array=head.lstrip().startswith(b"["), offset=self._text.first)
+        self._text = msgspec.structs.replace(self._text, ahead=lines.convert(head))
+        return cast(BinaryIO, lines), ENDLESS, 0, ENDLESS
+
     def _decode(self, data: bytes) -> list[Any]:
         values = self._values(data)
         if self._range.context.partitioned and (columns := file_columns(self._range.file)):
@@ -126,19 +192,19 @@ class JsonReader(LineReader):
                     value[name] = self._typed(value[name], kind, number, name)
         return values
 
-    def _values(self, data: bytes) -> list[Any]:
+    def _values(self, data: bytes, decoder: msgspec.json.Decoder[Any] = _decoder) -> list[Any]:
         if self._text.encoding == "utf-8":
             try:
-                return _decode_lines(data)
+                return _decode_lines(data, decoder)
             except (msgspec.DecodeError, RecursionError):
                 pass
         lines = [line for line in self._lines(data) if line.strip(_BLANK)]
-        return [self._value(number, line) for number, line in enumerate(lines)]
+        return [self._value(number, line, decoder.float_hook) for number, line in enumerate(lines)]
 
-    def _value(self, number: int, line: str) -> object:
+    def _value(self, number: int, line: str, parse_float: Callable[[str], object] | None) -> object:
         """Decode a line with the `json` module, which accepts the NaN and lone surrogates that it writes."""
         try:
-            return json.loads(line)
+            return json.loads(line, parse_float=parse_float)
         except (ValueError, RecursionError) as error:
             raise self._bad(number, str(error)) from error
 
@@ -157,7 +223,7 @@ class JsonReader(LineReader):
         return value
 
 
-def _decode_lines(data: bytes) -> list[Any]:
+def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
     """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
 
     msgspec's `decode_lines` also accepts values that span or share lines. No value contains "}" followed by "{", so
@@ -167,11 +233,11 @@ def _decode_lines(data: bytes) -> list[Any]:
     ends = np.flatnonzero(codes[:-1] == ord("\n"))
     lasts = ends - 1 - (codes[ends - 1] == ord("\r"))  # The last byte of each line, before \n or \r\n.
     if data.startswith(b"{") and (codes[lasts] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
-        values = _decoder.decode_lines(data)
+        values = decoder.decode_lines(data)
         if len(values) == len(ends) + 1:
             return values
     blank = _BLANK.encode()
-    return [_decoder.decode(line) for line in data.split(b"\n") if line.strip(blank)]
+    return [decoder.decode(line) for line in data.split(b"\n") if line.strip(blank)]
 
 
 class JsonBatchReader(JsonReader, BatchReader):
@@ -191,6 +257,71 @@ class JsonBatchReader(JsonReader, BatchReader):
         except value_batches.NoColumns as error:
             help = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
             raise self._bad(0, f"at or after this line: {error}; {help}").as_fatal() from error
+
+
+class TypedJsonReader(JsonReader, BatchReader):
+    """A reader of objects that have the declared schema, as record batches or as their rows."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
+        super().__init__(stream, byte_range, options)
+        schema = load_schema(options.schema)
+        assert schema is not None
+        self._names = frozenset(schema.names)
+        self._fields = list(schema)
+        # The rows that are skipped must not depend on the columns that are used.
+        if options._scanned is not None and self.skip_record is None:
+            self._fields = [field for field in schema if field.name in options._scanned]
+
+    def _block_bytes(self) -> int:
+        return BLOCK_BYTES  # The Python objects of a larger block are slower to convert.
+
+    def _decode(self, data: bytes) -> list[Any]:
+        (batch,) = self._batches(data)
+        return rows_of(batch)
+
+    def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        rows = self._values(data)
+        exact_rows = rows
+        if any(pa.types.is_decimal(field.type) for field in self._fields):
+            exact_rows = self._values(data, _decoder_of_digits)
+        with suppress(value_types.NoColumn):
+            return [self._batch_of(rows, exact_rows)]
+
+        def convert(start: int, end: int) -> pa.RecordBatch:
+            return self._batch_of(rows[start:end], exact_rows[start:end])
+
+        first = value_texts.first_failure(len(rows), convert)
+        try:
+            convert(first, first + 1)
+        except value_types.NoColumn as error:
+            raise self._bad(first, str(error)) from None
+        return [convert(0, len(rows))]  # No single row is at fault, so this raises the first error again.
+
+    def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
+        """`exact_rows` are the same rows with their floats as text. Raises NoColumn."""
+        if not set(map(type, rows)) <= {dict}:
+            raise value_types.NoColumn(f"found {rows[0]!r:.100}, but the schema requires an object")
+        if not all(map(self._names.issuperset, rows)):
+            unknown = next(name for row in rows for name in row if name not in self._names)
+            raise value_types.NoColumn(f"field {unknown!r}: the schema has no such field; add it to schema=")
+        columns = {}
+        for field in self._fields:
+            source = rows
+            if pa.types.is_decimal(field.type):
+                source = exact_rows
+            values = list(map(dict.get, source, repeat(field.name), repeat(self._path_value(field))))
+            columns[field.name] = json_columns.json_column(values, field)
+        return pa.RecordBatch.from_struct_array(row_values.struct_of(columns, len(rows)))
+
+    def _path_value(self, field: pa.Field) -> object:
+        """Return the JSON value of a partition column, which an object may override, or None. Raises BadInput."""
+        text = file_columns(self._range.file).get(field.name)
+        if text is None:
+            return None
+        column = path_value(self._range.file, field.name, field.type)
+        if pa.types.is_temporal(field.type):
+            return text
+        return column[0].as_py()
 
 
 class JsonWriter(NotingWriter):

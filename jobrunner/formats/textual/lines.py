@@ -13,15 +13,16 @@ The same bytes and ranges always produce the same lists, even if the store retur
 from __future__ import annotations
 
 import re
+import zlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import chain, pairwise
 from typing import Any, BinaryIO, ClassVar, TypeVar, cast
 
 import msgspec
 
-from jobrunner.errors import BadInput, SpecError
+from jobrunner.errors import BadInput
 from jobrunner.formats.encoding import (
     ENDLESS,
     HEAD_BYTES,
@@ -29,6 +30,7 @@ from jobrunner.formats.encoding import (
     TextFile,
     check_encoding,
     decompress_head,
+    is_zip,
     open_text,
     recognise,
     recognise_text,
@@ -48,7 +50,7 @@ from jobrunner.formats.lazy import arrow, np, pa
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import read_exactly
+from jobrunner.storage.filesystem import open_input, read_exactly
 from jobrunner.storage.urls import shown_url
 
 BLOCK_BYTES = 1 << 20
@@ -78,7 +80,11 @@ class LineFormat(FileInputFormat):
         return self.allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
 
     def validate(self, file: InputFile, head: bytes) -> None:
-        if foreign := recognise_text(decompress_head(head, file.url), encoding=self.encoding).foreign:
+        if is_zip(file.url):
+            text_head = _head_of_only_member(file.url)
+        else:
+            text_head = decompress_head(head, file.url)
+        if foreign := recognise_text(text_head, encoding=self.encoding).foreign:
             raise ValueError(foreign)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
@@ -87,8 +93,8 @@ class LineFormat(FileInputFormat):
             check_encoding("encoding", encoding)
         else:
             check_encoding("input.encoding", encoding)
-        archives = [f"{shown_url(file.url)} is an archive: {UNPACK}" for file in files if is_archive(file.url)]
-        refuse_files(archives, self.description)
+        archives = [file for file in files if is_archive(file.url) and not is_zip(file.url)]
+        refuse_files([f"{shown_url(file.url)} is an archive: {UNPACK}" for file in archives], self.description)
         with_encoding = msgspec.structs.replace(cast(Any, self), encoding=encoding)
         return FileInputFormat.check_files(with_encoding, files, context)
 
@@ -100,11 +106,17 @@ class LineFormat(FileInputFormat):
         return data.count(b"\n")
 
 
-def check_column_types(word: str, types: Mapping[str, object]) -> None:
-    """Raise SpecError unless the `types` option of a format has only numeric types."""
-    for name, kind in types.items():
-        if kind not in ("int64", "float64"):
-            raise SpecError(f"{word}: found type {kind!r} of column {name!r}, allowed: int64 or float64")
+def _head_of_only_member(url: str) -> bytes:
+    """Return the first bytes of the file in a ZIP archive. Raises ValueError unless there is exactly one."""
+    from jobrunner.storage.zip_files import OnlyMember  # Few jobs need zipfile.
+
+    try:
+        with open_input(url) as file:
+            return OnlyMember(file).read(HEAD_BYTES)
+    except OSError:  # The task that reads the file reports this.
+        return b""
+    except (ValueError, EOFError, zlib.error) as error:
+        raise ValueError(f"a ZIP archive that cannot be read ({error}): {UNPACK}") from error
 
 
 class LineReader(RecordReader):

@@ -82,7 +82,7 @@ def test_byte_order_mark_is_stripped_in_every_format(tmp_path: Path, encoding: s
     """Excel's "Unicode text" files start with one."""
     for shape, text, expected in (
         (Csv(), "a,b\r\n1,é\r\n", [{"a": "1", "b": "é"}]),
-        (Csv(columns=("a", "b")), "1,é\n", [{"a": "1", "b": "é"}]),
+        (Csv(names=("a", "b")), "1,é\n", [{"a": "1", "b": "é"}]),
         (JsonLines(), '{"a": "é"}\n', [{"a": "é"}]),
     ):
         (tmp_path / "x").write_bytes(MARKS[encoding] + text.encode(encoding))

@@ -99,7 +99,9 @@ def test_link_without_new_columns_adds_no_rows() -> None:
     assert read("in/latest", "csv") == [{"day": "2", "n": "y"}]
 
 
-@pytest.mark.parametrize("shape", [Csv(types={"amount": "int64"}), Csv(columns=("Amount",), types={"amount": "int64"})])
+@pytest.mark.parametrize(
+    "shape", [Csv(types={"amount": "int64"}), Csv(names=("Amount",), header=True, types={"amount": "int64"})]
+)
 def test_csv_type_for_unknown_column_is_rejected(shape: Csv) -> None:
     write("in/a", b"Amount\n9\n")
     write("in/empty", b"\n")

@@ -37,7 +37,7 @@ def test_short_csv_row_is_not_completed_by_long_row(tmp_path: Path) -> None:
         read(tmp_path / "in", Csv(), b"a,b\n1\n2,3,4\n")
 
 
-@pytest.mark.parametrize("format", [Text(), JsonLines(), Csv(columns=("a", "b"))])
+@pytest.mark.parametrize("format", [Text(), JsonLines(), Csv(names=("a", "b"))])
 def test_positions_are_exact_in_every_list(tmp_path: Path, format: FileInputFormat) -> None:
     line = f"[0,{'1' * 990}]\n"
     count = 3 * LIST_BYTES // len(line)
