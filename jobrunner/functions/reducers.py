@@ -148,6 +148,8 @@ def _number(value: Any) -> Any:
     """Return a value as an initial sum, in a type whose sums neither wrap around nor lose precision."""
     if type(value) is float or type(value) is int:
         return 0 + value
+    if type(value) is Decimal:
+        return _EXACT.plus(value)
     if isinstance(value, timedelta):
         if getattr(value, "nanoseconds", 0):
             return value
