@@ -1,6 +1,11 @@
 """Expressions on the columns of a dataset, such as `col("price") * (1 - col("discount"))`.
 
-    tree    what the user builds: plain values that ship with the job
+    tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
+    evaluate          the types and values of expressions for a record batch, and the rows that reach each branch
+      arithmetic, comparisons, casts, text, parsing, times, calls     the operations
+      arrays, exact, constants, zones                                 their operands
+    errors            wrong types, and rows without a result
 
-Nothing here knows about datasets, plans or files.
+An operation's result depends on the values alone, not on the width, scale, unit or layout of their type, because the
+types of Python rows are inferred batch by batch. Nothing here knows about datasets, plans or files.
 """

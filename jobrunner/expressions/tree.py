@@ -537,6 +537,8 @@ def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataTy
         raise ExpressionError(f"apply: found {short_name(fn)}, which is async; pass it to map() instead")
     if inspect.isgeneratorfunction(fn):
         raise ExpressionError(f"apply: found {short_name(fn)}, which yields; return a list, and explode() the column")
+    if hasattr(fn, "setup") or hasattr(fn, "close"):
+        raise ExpressionError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
     if type is None:
         raise ExpressionError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
     note_variables(fn)
