@@ -6,6 +6,6 @@
       arrays, exact, constants, zones                                 their operands
     errors            wrong types, and rows without a result
 
-An operation's result depends on the values alone, not on the width, scale, unit or layout of their type, because the
+An operation's result depends on the values alone, not on the width, unit or layout of their type, because the
 types of Python rows are inferred batch by batch. Nothing here knows about datasets, plans or files.
 """

@@ -179,9 +179,10 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
     right_family = family(right.type)
     families = {left_family, right_family}
     unit = common_unit(left.type, right.type)
-    if symbol in ("+", "*") and left_family is not right_family:  # Put the duration on the right of +, the left of *.
-        if (symbol, left_family) == ("+", Family.DURATION) or (symbol, right_family) == ("*", Family.DURATION):
-            return _calculate_times(symbol, right, left)
+    if symbol == "+" and left_family is Family.DURATION and right_family in MOMENTS:
+        return _calculate_times(symbol, right, left)
+    if symbol == "*" and left_family in EXACT and right_family is Family.DURATION:
+        return _calculate_times(symbol, right, left)
     if symbol in ("+", "-") and left_family in MOMENTS and right_family is Family.DURATION:
         return _shift(symbol, left, right, unit)
     if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):

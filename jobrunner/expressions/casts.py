@@ -1,6 +1,6 @@
 """`cast`, and the common type of the branches of `when` and `coalesce`. Each function raises Mismatch or NoResult.
 
-A result depends on the value alone, never on the size, unit or scale of its type, which a Python row does not keep.
+A result never depends on the size or unit of the value's type, which a Python row does not keep.
 """
 
 import re
@@ -152,15 +152,8 @@ def _to_text(array: pa.Array) -> pa.Array:
         return texts
     values = locating(python_values, array)
     if found is Family.DECIMAL:
-        return text_column([None if value is None else _decimal_text(value) for value in values])
+        return text_column([None if value is None else f"{value:f}" for value in values])
     return text_column([None if value is None else str(value) for value in values])
-
-
-def _decimal_text(value: Decimal) -> str:
-    text = f"{value:f}"
-    if "." in text:
-        return text.rstrip("0").removesuffix(".")
-    return text
 
 
 def _from_text(texts: pa.Array, kind: pa.DataType) -> pa.Array:

@@ -97,6 +97,11 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
 
 
 def _in_arrow(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
+    if scale_of(left.type) < 0:  # Arrow refuses these, but both sides have the same scale.
+        unscaled = pa.decimal256(left.type.precision)
+        if pa.types.is_decimal128(left.type):
+            unscaled = pa.decimal128(left.type.precision)
+        return _in_arrow(symbol, left.view(unscaled), right.view(unscaled))
     return pc.call_function(_ARROW[symbol], broadcast(left, right))
 
 

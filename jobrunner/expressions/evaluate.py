@@ -327,12 +327,14 @@ class Evaluator:
         ]
         arrays = []
         for node, positions, array in branches:
+            value = None
+            if isinstance(node, Literal):
+                value = node.value
             adapted = array
-            if isinstance(node, Literal) and isinstance(node.value, float):
-                adapted = self._constant(meaning_beside(node.value, neighbours), rows.subset(positions))
-            elif isinstance(node, Literal) and type(node.value) is int and 0 <= node.value < 2**64:
-                if pa.uint64() in neighbours:
-                    adapted = array.cast(pa.uint64())
+            if isinstance(value, float):
+                adapted = self._constant(meaning_beside(value, neighbours), rows.subset(positions))
+            elif type(value) is int and 0 <= value < 2**64 and pa.uint64() in neighbours:
+                adapted = array.cast(pa.uint64())
             arrays.append(adapted)
         return arrays
 

@@ -4,6 +4,8 @@ Each vector carries a bound on its values. While the bound fits in 64 bits, as i
 declared precision, an operation is one pass over int64. Beyond that the same code runs on Python's integers.
 """
 
+from typing import TypeAlias
+
 import msgspec
 import numpy as np
 import pyarrow as pa
@@ -74,7 +76,7 @@ class Computed(msgspec.Struct, frozen=True, eq=False):
         return len(self.numbers)
 
 
-Operand = pa.Array | Computed
+Operand: TypeAlias = pa.Array | Computed
 
 
 def measured(units: Numbers, scale: int, valid: Mask | None) -> Exact:
