@@ -28,7 +28,18 @@ if TYPE_CHECKING:
     from jobrunner.commit.opening import open_output
     from jobrunner.commit.reader import Output
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
-    from jobrunner.dataset.sources import from_items, read, read_csv, read_files, read_json, read_parquet, read_text
+    from jobrunner.dataset.sources import (
+        from_arrow,
+        from_items,
+        read,
+        read_csv,
+        read_delta,
+        read_files,
+        read_iceberg,
+        read_json,
+        read_parquet,
+        read_text,
+    )
     from jobrunner.errors import (
         Compacted,
         CorruptData,
@@ -75,11 +86,11 @@ __all__ = [
     "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult",
     "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output",
     "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader", "RecordWriter", "Records",
-    "Refused",
-    "RowWriter", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable",
-    "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "count_words", "counter", "from_items", "lit",
-    "named_output", "open_output", "param", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text",
-    "split_words", "task", "when", "whole_split",
+    "Refused", "RowWriter", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder",
+    "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "count_words", "counter",
+    "from_arrow", "from_items", "lit", "named_output", "open_output", "param", "read", "read_csv", "read_delta",
+    "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "split_words", "task", "when",
+    "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -92,7 +103,8 @@ _HOMES = {
     "jobrunner.commit.reader": ("Output",),
     "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),
     "jobrunner.dataset.sources": (
-        "from_items", "read", "read_csv", "read_files", "read_json", "read_parquet", "read_text",
+        "from_arrow", "from_items", "read", "read_csv", "read_delta", "read_files", "read_iceberg", "read_json",
+        "read_parquet", "read_text",
     ),
     "jobrunner.errors": (
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",

@@ -1,10 +1,10 @@
-"""The functions that create a Dataset. None of them reads anything.
+"""The functions that create a Dataset. None of them opens a file.
 
 `urls` is a file, a directory, a glob or a URL, or a list of them, as for the `input` of `Job.run`.
 """
 
-from collections.abc import Iterable
-from typing import Any, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeVar, cast
 
 from jobrunner.api.job import Input
 from jobrunner.dataset.dataset import Dataset, Row
@@ -17,6 +17,7 @@ from jobrunner.formats.tabular.parquet import Parquet
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.text import Text
+from jobrunner.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.spec.wording import nearest
 from jobrunner.storage.urls import shown_url
@@ -54,6 +55,30 @@ def read_parquet(urls: Urls, **options: object) -> Dataset[Row]:
     return _read("read_parquet", urls, _format("read_parquet", Parquet, options))
 
 
+def read_delta(url: Urls, *, version: int | None = None, columns: Sequence[str] = ()) -> Dataset[Row]:
+    """Return the rows of a Delta Lake table. It needs the extra `delta`.
+
+    `version` defaults to the one that is current when the job is submitted. Only `columns` are read, if given.
+    """
+    from jobrunner.formats.lakehouse.formats import Delta
+
+    return _read("read_delta", url, Delta(version=version, columns=cast(tuple[str, ...], columns)))
+
+
+def read_iceberg(
+    name: str, *, catalog: object = None, snapshot: int | None = None, columns: Sequence[str] = ()
+) -> Dataset[Row]:
+    """Return the rows of an Iceberg table such as "shop.sales". It needs the extra `iceberg`.
+
+    For `catalog`, see `Iceberg`. `snapshot` defaults to the one that is current when the job is submitted. Only
+    `columns` are read, if given.
+    """
+    from jobrunner.formats.lakehouse.formats import Iceberg
+
+    format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
+    return _read("read_iceberg", name, format)
+
+
 def read_files(urls: Urls) -> Dataset[File]:
     """Return one `File` for each file. Its content is read only on request."""
     return _read("read_files", urls, Files())
@@ -64,6 +89,15 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
     if isinstance(items, list):
         items = items.copy()  # The caller may refill the list before the job runs.
     return Dataset(Read(called("from_items"), (), Input.from_items(items)))
+
+
+def from_arrow(data: object) -> Dataset[Row]:
+    """Return the rows of anything with `__arrow_c_stream__`, such as a table of pyarrow, pandas, Polars or DuckDB.
+
+    The data is read now, and is stored with the job when that is submitted. A pandas index is kept only if it has a
+    name. Raises SpecError.
+    """
+    return Dataset(Read(called("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
 
 
 def _format(method: str, kind: Any, options: dict[str, object]) -> InputFormat:

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from copy import copy
 from functools import lru_cache
 from itertools import chain
-from typing import Any, BinaryIO, ClassVar, TypeVar, cast
+from typing import Any, BinaryIO, ClassVar, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -38,6 +38,7 @@ SHARED_BYTES_MAX = 16 << 20  # Several tasks may divide the records of a file up
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _THREADS = 16
+_FILES_AHEAD = 256  # Limits the results that `map_files` holds.
 _PROBLEMS_SHOWN = 5
 _LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
 _ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
@@ -66,6 +67,20 @@ class BadRecord(BadInput):
 # --- interfaces ------------------------------------------------------------------------------------------------------
 
 
+class TableSize(NamedTuple):
+    """Upper bounds for some columns of a source. `bytes` is their size in Arrow."""
+
+    rows: int
+    bytes: int
+
+
+class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
+    """What a dataset knows about its Parquet files, besides their size."""
+
+    share: float  # Of the stored bytes, that of the columns which are read.
+    groups: int  # The number of row groups to read. More tasks than that would have nothing to do.
+
+
 class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     """The job's settings for reading input, and the task's callbacks.
 
@@ -76,6 +91,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     counters:    The task's input counters.
     skip_record: Receives bad records, or is None if they fail the job. See `bad_record`.
     progress:    Resets the task's timeout.
+    scan_tasks:  In the submitter, returns the number of tasks for a dataset's scan of so many bytes. Internal.
     """
 
     split_bytes: int = ENDLESS
@@ -88,6 +104,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     counters: MutableMapping[str, int] = {}
     skip_record: SkipRecord | None = None
     progress: Callable[[], None] | None = None
+    scan_tasks: Callable[[int, ScanWork], int] | None = None
 
     def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
         """Report a record that cannot be parsed. Return if `input.bad_records` allows skipping it, otherwise raise."""
@@ -175,6 +192,16 @@ class InputFormat:
         """True if `split_starts` replaces the planner's splits. Internal."""
         return False
 
+    @property
+    def underlying(self) -> InputFormat:
+        """The format that plans and checks the input, if this one only narrows it to some columns. Internal."""
+        return self
+
+    @property
+    def scan_work(self) -> ScanWork | None:
+        """Set for a dataset's scan of Parquet files. Internal."""
+        return None
+
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         """Divide the job's input into splits, one per map task. Runs in the submitter.
 
@@ -194,8 +221,8 @@ class InputFormat:
         """
         return None
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> tuple[int, int] | None:
-        """Return upper bounds for the rows, and for the bytes of these columns in memory, or None. Internal."""
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Return the size of some columns, or None unless it is cheap to find. A join broadcasts a small source."""
         return None
 
     def with_columns(self, schema: pa.Schema) -> InputFormat:
@@ -236,6 +263,18 @@ class FileInputFormat(InputFormat):
     def open_unread(self, file: InputFile) -> RecordReader:
         """Return the record of a file without opening it. Internal, and replaces `read` if `one_record_per_file`."""
         raise NotImplementedError
+
+    def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
+        """Return those of the listed files that the job must read. Internal."""
+        return files
+
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+        """Implement the function `open_range`. Internal."""
+        if self.one_record_per_file:
+            return self.open_unread(byte_range.file)
+        if byte_range.file.by_records and byte_range.end - byte_range.start < byte_range.file.bytes:
+            return _RecordShare(self, byte_range)
+        return _FileReader(self, byte_range)
 
     def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         """Return the offsets at which a file's splits start. Internal, and called only if `chooses_splits`."""
@@ -307,6 +346,16 @@ def sample_of(items: Sequence[T]) -> Sequence[T]:
     return items[:: max(1, step)]
 
 
+def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
+    """Yield the result for each file, in order. Files in object stores are read concurrently."""
+    if all(is_local(file.url) or is_file_server(file.url) for file in files):
+        yield from map(read, files)
+        return
+    with ThreadPoolExecutor(_THREADS) as pool:
+        for start in range(0, len(files), _FILES_AHEAD):
+            yield from pool.map(read, files[start : start + _FILES_AHEAD])
+
+
 def is_archive(url: str) -> bool:
     return url.lower().endswith(_ARCHIVES)
 
@@ -346,16 +395,13 @@ def _read_heads(
     if not format.head_bytes:
         return [(number, b"") for number in wanted]
 
-    def head(number: int) -> tuple[int, bytes | None]:
+    def head(file: InputFile) -> bytes | None:
         try:
-            return number, read_head(files[number].url, format.head_bytes)
+            return read_head(file.url, format.head_bytes)
         except OSError:  # Workers may have permissions that this client lacks.
-            return number, None
+            return None
 
-    if all(is_local(files[n].url) or is_file_server(files[n].url) for n in wanted):
-        return map(head, wanted)
-    with ThreadPoolExecutor(_THREADS) as pool:
-        return list(pool.map(head, wanted))
+    return zip(wanted, map_files(head, [files[number] for number in wanted]), strict=True)
 
 
 # --- reading in a task -----------------------------------------------------------------------------------------------
@@ -402,11 +448,7 @@ def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> 
 
 def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
     """Open a byte range. Iteration raises InputChanged, BadInput, OSError, and any error from the format."""
-    if format.one_record_per_file:
-        return format.open_unread(byte_range.file)
-    if byte_range.file.by_records and byte_range.end - byte_range.start < byte_range.file.bytes:
-        return _RecordShare(format, byte_range)
-    return _FileReader(format, byte_range)
+    return format.range_reader(byte_range)
 
 
 class _FormatReader(RecordReader):
@@ -446,10 +488,11 @@ class _FormatReader(RecordReader):
         except JobrunnerError:
             raise
         except Exception as error:
+            name = type(self._format.underlying).__name__
             where = ""
             if self._start.offset:
                 where = f" from byte {self._start.offset}"
-            error.add_note(f"({type(self._format).__name__} was reading {shown_url(self._start.url)}{where})")
+            error.add_note(f"({name} was reading {shown_url(self._start.url)}{where})")
             raise
 
 
@@ -746,7 +789,7 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
     """Convert a record batch to dicts without loss. Raises NoRows."""
     if not batch.num_columns:
         return [{} for _ in range(len(batch))]
-    if repeated := _repeated_name(list(batch.schema)):
+    if repeated := repeated_name(list(batch.schema)):
         raise NoRows(f"has two columns named {repeated}, and a row can hold only one", is_duplicate=True)
     names = batch.schema.names
     columns = []
@@ -775,7 +818,7 @@ def _dict_builder(width: int) -> Callable[..., list[dict[str, Any]]]:
     return cast(Callable[..., Any], eval(source, {}))
 
 
-def _repeated_name(fields: list[pa.Field]) -> str:
+def repeated_name(fields: list[pa.Field]) -> str:
     """Return the first duplicate field name at any depth, quoted, or ""."""
     names = set()
     for field in fields:
@@ -783,7 +826,7 @@ def _repeated_name(fields: list[pa.Field]) -> str:
             return repr(field.name)
         names.add(field.name)
         children = [field.type.field(number) for number in range(field.type.num_fields)]
-        if inner := _repeated_name(children):
+        if inner := repeated_name(children):
             return f"{inner} in {field.name!r}"
     return ""
 

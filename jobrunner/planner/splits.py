@@ -4,6 +4,7 @@ How many tasks an input gets:
 
     `mappers` is given                          that many tasks, shared by the inputs
     items, Files(), or an expensive function    a multiple of the slots, however small the input
+    a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
     otherwise                                   one task for each `input.split_bytes`
 
 Where a file may be cut:
@@ -12,6 +13,8 @@ Where a file may be cut:
     large compressed text                       into equal shares of the text, if slots would otherwise be idle
     small, and the number of tasks is given     into equal shares of its records
     otherwise                                   at any byte, unless its format forbids it
+
+Row groups that a dataset's filter rules out count as if they were not in their file.
 
 Each byte belongs to exactly one byte range, and ranges are in file order. Files are read only through a `FileProbe`.
 """
@@ -23,7 +26,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext
+from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext, ScanWork
 from jobrunner.formats.registry import is_built_in
 from jobrunner.formats.textual.lines import LineFormat
 from jobrunner.spec.plan_values import FileRange, InputFile
@@ -38,6 +41,7 @@ _CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a 
 _TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
 _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
 _SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
+_SCAN_BYTES_MIN = 4 << 20  # A scan is not spread over the slots in smaller splits than this.
 _FILES_UNLIMITED = 1 << 30
 _RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
 # A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
@@ -54,6 +58,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     prefers_large_splits: bool = False
     takes_split: bool = False  # The function may rely on seeing a compressed or small file whole.
     takes_blocks: bool = False
+    scan: ScanWork | None = None
 
 
 class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +76,21 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
             return _divide_up(self.mappers, len(self.workloads))
         if not self.workloads[source].fills_slots:
             return 0
+        return self._usable_slots()
+
+    def scan_tasks(self, size: int, work: ScanWork) -> int:
+        """Return the number of tasks for a dataset's scan of `size` bytes, or 0 if the user has set `split_bytes`."""
+        if self.section.split_bytes != InputSection().split_bytes:
+            return 0
+        read_bytes = int(size * max(work.share, 1 / _SPLIT_FACTOR_MAX))
+        tasks = max(1, _divide_up(read_bytes, self.section.split_bytes))
+        tasks_max = max(1, min(work.groups, size // _SCAN_BYTES_MIN))
+        if tasks >= tasks_max:
+            return tasks_max
+        slots = self._usable_slots()
+        return min(tasks_max, _divide_up(tasks, slots) * slots)
+
+    def _usable_slots(self) -> int:
         slots = self.slots()
         return max(1, min(slots, self.slots_max or slots))
 
@@ -120,7 +140,10 @@ def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileP
         marked, whole = cutter.mark(own, workload, tasks)
         numbered = dict(enumerate(marked, start=len(files)))
         whole_numbers = {len(files) + position for position in whole}
-        splits.append(list(_splits_of(numbered, whole_numbers, workload.format, tasks, section)))
+        if workload.scan and not tasks:
+            tasks = request.scan_tasks(_stored_bytes(marked), workload.scan)
+        own_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section)
+        splits.append([[_in_file(piece, numbered[piece.file]) for piece in split] for split in own_splits])
         files += marked
         has_whole_files |= bool(whole)
     return Division(
@@ -292,7 +315,7 @@ def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bo
     """Return True if several tasks may each read all of a file. The limit is higher if no other cut is even."""
     has_no_cut = is_whole and not file.ranges
     if has_no_cut or format.has_large_blocks:
-        return file.bytes <= SHARED_BYTES_MAX
+        return file.wanted_bytes <= SHARED_BYTES_MAX
     return file.bytes <= _TINY_FILE_BYTES
 
 
@@ -339,7 +362,7 @@ def _sized_pieces(files: Mapping[int, InputFile], whole: Container[int], split_b
         if file.ranges:
             yield from _pieces(number, file)
             continue
-        size = abs(file.bytes)
+        size = abs(file.wanted_bytes)
         start = 0
         while (size - start) * 10 > split_bytes * _SLOP_TENTHS and number not in whole:
             yield FileRange(number, start, split_bytes)
@@ -401,16 +424,36 @@ def _even_splits(
 
 def _pieces(number: int, file: InputFile) -> list[FileRange]:
     """Return a file as one range, or as the equal ranges of a compressed file that several tasks read."""
-    size = abs(file.bytes)
+    size = abs(file.wanted_bytes)
     if not file.ranges:
         return [FileRange(number, 0, size)]
     offsets = sorted({size * step // file.ranges for step in range(file.ranges + 1)})
     return [FileRange(number, start, end - start) for start, end in pairwise(offsets)]
 
 
+def _in_file(piece: FileRange, file: InputFile) -> FileRange:
+    """Convert a range of a file's wanted bytes to a range of all its bytes."""
+    if not file.spans:
+        return piece
+    start = _offset_in_file(piece.start, file)
+    end = _offset_in_file(piece.start + piece.length, file)
+    return FileRange(piece.file, start, end - start)
+
+
+def _offset_in_file(wanted_offset: int, file: InputFile) -> int:
+    if file.by_records or not wanted_offset:
+        return wanted_offset * file.bytes // file.wanted_bytes
+    left = wanted_offset
+    for start, end in file.spans:
+        if left < end - start:
+            return start + left
+        left -= end - start
+    return file.bytes
+
+
 def _stored_bytes(files: Iterable[InputFile]) -> int:
     """Return the size of the files. An unknown size counts as 1 byte, so that such a file gets a range."""
-    return sum(abs(file.bytes) for file in files)
+    return sum(abs(file.wanted_bytes) for file in files)
 
 
 def _known_bytes(files: Iterable[InputFile]) -> int:

@@ -1,5 +1,6 @@
 """The needs of a job's functions that affect its splits. `splits.py` makes the decisions."""
 
+from jobrunner.formats.values.arrow_data import ArrowData
 from jobrunner.formats.values.items import Items
 from jobrunner.functions.decorators import (
     has_slot_setup,
@@ -22,15 +23,17 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     workloads = []
     for stage in graph.stages:
         for source in stage.sources:
-            has_unsized_work = isinstance(source.format, Items) or source.format.one_record_per_file
+            format = source.format.underlying
+            has_unsized_work = isinstance(format, Items | ArrowData) or format.one_record_per_file
             # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             workload = Workload(
-                format=source.format,
+                format=format,
                 fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
                 takes_split=takes_split(source.map),
                 takes_blocks=takes_blocks(source.map),
+                scan=source.format.scan_work,
             )
             workloads.append(workload)
     return workloads

@@ -179,7 +179,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
 
 def _import_format_libraries(plan: JobPlan) -> None:
     """Import them once, before slots are forked. Raises SpecError if an extra is missing."""
-    formats = [source.format for source in plan.sources]
+    formats = [source.format.underlying for source in plan.sources]
     formats += [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras(formats, where="on this worker")
     for format in formats:

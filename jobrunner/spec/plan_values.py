@@ -43,6 +43,15 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()
     starts: tuple[int, ...] = ()  # Where its format has chosen to start each split. The file shares no task.
+    # If a dataset's filter rules out some row groups: the byte ranges [start, end) in which the others start, in order.
+    spans: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def wanted_bytes(self) -> int:
+        """The size without the row groups that are skipped."""
+        if self.spans:
+            return sum(end - start for start, end in self.spans)
+        return self.bytes
 
     @property
     def is_external(self) -> bool:

@@ -107,7 +107,7 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, JobrunnerError) or is_built_in(format):
+        if isinstance(error, JobrunnerError) or is_built_in(format.underlying):
             raise
         frames = traceback.extract_tb(error.__traceback__)
         own = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
@@ -115,7 +115,7 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
         if own:
             where = f" ({own[0].filename}, line {own[0].lineno})"
         text = shown_url(f"{type(error).__name__}: {error}")
-        raise SpecError(f"input_format: {type(format).__name__} failed{where}: {text}") from error
+        raise SpecError(f"input_format: {type(format.underlying).__name__} failed{where}: {text}") from error
 
 
 # The files in an input directory must form a complete data set:
@@ -171,14 +171,14 @@ class _Finding(msgspec.Struct, frozen=True):
     is_certain: bool = True  # False if the input may be valid, in which case only a warning is logged.
 
 
-def check_directories(listing: Listing, *, refuses: bool) -> Listing:
+def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) -> Listing:
     """Check the input directories and return the listing, adjusted to the manifests of jobrunner outputs.
 
     That adds parts that only a manifest lists and the types of partition columns, and removes named outputs.
 
-    Problems raise SpecError if `refuses` is true and are logged otherwise. Individually named files only cause
-    warnings, unless they cover their whole directories: a shell then probably expanded a glob, so they are treated as
-    one.
+    Problems raise SpecError if `refuses` is true and are otherwise logged, if `warns` is. Individually named files
+    only cause warnings, unless they cover their whole directories: a shell then probably expanded a glob, so they are
+    treated as one.
     """
     checker = _Checker(listing)
     directories = _with_tables(checker.expanded(listing.directories))
@@ -191,7 +191,7 @@ def check_directories(listing: Listing, *, refuses: bool) -> Listing:
     problems = list(dict.fromkeys(one.text for one in findings if one.is_certain))
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
-    warnings = list(dict.fromkeys(finding.text for finding in findings))
+    warnings = list(dict.fromkeys(finding.text for finding in findings if warns))
     for text in warnings[:_WARNINGS_MAX]:
         logger.warning("input %s", text)
     if len(warnings) > _WARNINGS_MAX:

@@ -115,7 +115,7 @@ def prepare(
     graph = request.graph
     settings = job_settings(graph, settings)
     use_config_dir(settings.storage.config_dir)
-    require_extras([*(source.format for source in graph.sources), *graph.outputs.values()])
+    require_extras([*(source.format.underlying for source in graph.sources), *graph.outputs.values()])
 
     target = _check_output(request, settings)
     resumption = _resumption(request, target.url, settings, kept)
@@ -239,7 +239,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     others = list[tuple[str, InputFormat]]()
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):
-            others += [(url, format) for url in urls]
+            others += [(url, format.underlying) for url in urls]
     if_exists = request.options["if_exists"]
     wanted = OutputRequest(
         url=request.output,
@@ -348,14 +348,19 @@ def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
     stored = {url: store_pipe(url, spools) for url in pipes}
     listing = list_sources(file_urls, of_records=by_name, stored=stored)
-    files = list(check_directories(listing, refuses=settings.input.directory_checks == "fail").files)
+    listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
+    files = list["InputFile"]()
     bytes_max = logged_bytes_max(settings.limits)
     for index, (urls, format) in enumerate(request.sources()):
-        if not isinstance(format, FileInputFormat):
+        if isinstance(format, FileInputFormat):
+            own = [file for file in listed if file.source == index]
+            files += format.choose_files(own, read_context(settings.input, 0))
+        else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
+            context = msgspec.structs.replace(context, scan_tasks=splitting.scan_tasks)
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
-    return sorted(files, key=lambda file: file.source)
+    return files
 
 
 def _shows_file_names(format: InputFormat) -> bool:

@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, NoReturn
 from urllib.parse import quote, unquote
 from uuid import UUID
@@ -26,8 +27,18 @@ from deltalake.transaction import (
     create_table_with_add_actions,
 )
 
+from jobrunner.encoding.arrow import numbers_of
 from jobrunner.errors import SpecError
-from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, pack_deletions, stored_as, stored_value
+from jobrunner.formats.lakehouse.file_ranges import delta_ranges
+from jobrunner.formats.lakehouse.scan import (
+    Scan,
+    ScanFile,
+    make_scan,
+    pack_deletions,
+    stored_as,
+    stored_bound,
+    stored_value,
+)
 from jobrunner.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
 from jobrunner.formats.lakehouse.table import (
     Address,
@@ -41,6 +52,7 @@ from jobrunner.formats.lakehouse.table import (
     Table,
     TransactionState,
 )
+from jobrunner.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.ids import JobId
 from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.urls import is_local, scheme_of
@@ -50,6 +62,7 @@ LOG = "_delta_log"
 
 _MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
 _OUTCOME = "jobrunner.outcome"  # In the commit's info, for the table's history.
+_ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
     "columnMapping",
@@ -134,6 +147,7 @@ class _DeltaSnapshot(Snapshot):
         self.version = table.version()
         self.location = address.name
         self.table_id = str(table.metadata().id)
+        self.identity = (self.table_id, self.version)
         self._address = address
         self._table = table
         self._schema = pa.schema(table.schema().to_arrow())
@@ -157,12 +171,10 @@ class _DeltaSnapshot(Snapshot):
     def _scan_file(self, action: dict[str, Any], vectors: dict[str, bytes], root: str) -> ScanFile:
         """Describe a live file. `vectors` has the deletion vectors by URI, and `root` is the table's URI."""
         path = unquote(action["path"])
-        is_absolute = re.match(r"[a-z][a-z0-9+.-]*:/", action["path"])
-        if is_absolute:
-            url = re.sub("^file:(//)?", "", path)
+        url = self._url_of(action["path"])
+        if _ABSOLUTE.match(action["path"]):
             vector = vectors.get(path, b"")
         else:
-            url = f"{self.location}/{path}"
             vector = vectors.get(f"{root}/{path}", b"")
         if action["has_deletions"] and not vector:
             raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
@@ -178,6 +190,24 @@ class _DeltaSnapshot(Snapshot):
             url=url, bytes=action["size_bytes"], records=records, constants=constants, deletion_vector=vector
         )
 
+    def _url_of(self, logged_path: str) -> str:
+        path = unquote(logged_path)
+        if _ABSOLUTE.match(logged_path):
+            return re.sub("^file:(//)?", "", path)
+        return f"{self.location}/{path}"
+
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        if not files or not has_bounds(field.type):
+            return {}
+        if field.name in self._partition:
+            return {file.url: constant_range(stored_bound(file.constants[field.name], field.type)) for file in files}
+        urls = map(self._url_of, self._add_actions["path"].to_pylist())
+        return dict(zip(urls, delta_ranges(self._add_actions, self._schema.field(field.name)), strict=True))
+
+    @cached_property
+    def _add_actions(self) -> pa.Table:
+        return pa.RecordBatchReader.from_stream(self._table.get_add_actions()).read_all()
+
     def _stored_as(self, field: pa.Field) -> pa.Field:
         metadata = field.metadata or {}
         physical = metadata.get(b"delta.columnMapping.physicalName")
@@ -189,7 +219,7 @@ class _DeltaSnapshot(Snapshot):
 
     def _actions(self) -> list[dict[str, Any]]:
         """Return the live files, with `partition` as a tuple of `stored_value`s."""
-        table = pa.table(self._table.get_add_actions())
+        table = self._add_actions
         actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
         if not actions:
             return []
@@ -206,7 +236,7 @@ class _DeltaSnapshot(Snapshot):
         vectors = {}
         for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
             for path, is_kept in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
-                vectors[unquote(path)] = pack_deletions(is_kept.values.to_numpy(zero_copy_only=False))
+                vectors[unquote(path)] = pack_deletions(numbers_of(is_kept.values).astype(bool))
         return vectors
 
     def layout(self, mode: Mode) -> Layout:

@@ -89,14 +89,18 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     # --- input ---
 
-    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
-        from jobrunner.formats.lakehouse.scan import plan_splits
-
+    def input_addresses(self, urls: Sequence[str]) -> list[Address]:
+        """Return the tables to read. Like a file, each is read only once. Raises SpecError."""
         if self.mode != "error" or self.partition_by or self.schema is not None:
             name = type(self).__name__
             raise SpecError(f"input_format: found {name} with mode, partition_by or schema, which are only for output")
         named = list(map(self.address, urls))
-        addresses = [one for at, one in enumerate(named) if one not in named[:at]]  # Like a file, it is read once.
+        return [one for at, one in enumerate(named) if one not in named[:at]]
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        from jobrunner.formats.lakehouse.scan import plan_splits
+
+        addresses = self.input_addresses(urls)
         for address in addresses:
             with table_errors("read", address):
                 snapshot = load_snapshot(address, self.pinned)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -42,6 +43,7 @@ from pyiceberg.utils.datetime import date_to_days
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.lakehouse.catalog_requests import REJECTIONS, send_once, send_with_retries
+from jobrunner.formats.lakehouse.file_ranges import iceberg_range, within_partition
 from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
 from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
@@ -59,6 +61,7 @@ from jobrunner.formats.lakehouse.table import (
     Table,
     TransactionState,
 )
+from jobrunner.formats.tabular.value_ranges import ValueRange, has_bounds
 from jobrunner.ids import JobId
 from jobrunner.storage.listing import list_names
 from jobrunner.storage.urls import canonical_url, is_local, shown_url
@@ -301,6 +304,7 @@ class _IcebergSnapshot(Snapshot):
             self.version = -1
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
+        self.identity = (table.metadata_location, self.version)  # The schema can change without a new snapshot.
 
     def _live_entries(self, content: manifest.ManifestContent) -> list[manifest.ManifestEntry]:
         if self._snapshot is None:
@@ -311,8 +315,12 @@ class _IcebergSnapshot(Snapshot):
             fetched = pool.map(lambda listed: listed.fetch_manifest_entry(io), manifests)
             return [entry for entries in fetched for entry in entries]
 
+    @cached_property
+    def _data_entries(self) -> list[manifest.ManifestEntry]:
+        return self._live_entries(manifest.ManifestContent.DATA)
+
     def _live_files(self) -> list[manifest.DataFile]:
-        return [entry.data_file for entry in self._live_entries(manifest.ManifestContent.DATA)]
+        return [entry.data_file for entry in self._data_entries]
 
     def _index_deletes(self) -> DeleteFileIndex:
         index = DeleteFileIndex()
@@ -350,11 +358,32 @@ class _IcebergSnapshot(Snapshot):
             return stored_as(field, names.get(number, []), number)
 
         files = []
-        for entry in self._live_entries(manifest.ManifestContent.DATA):
+        for entry in self._data_entries:
             file = entry.data_file
             deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
             files.append(self._scan_file(file, deletes, schema))
         return make_scan([rebuild(field, change) for field in schema.as_arrow()], files)
+
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        if not has_bounds(field.type):
+            return {}
+        number = int(field_id(field) or 0)
+        specs = self._table.specs()
+        ranges = {}
+        for file in self._live_files():
+            partition = {}
+            for position, partitioning in enumerate(specs[file.spec_id].fields):
+                if partitioning.source_id == number:
+                    partition[str(partitioning.transform)] = _stored_value(file.partition[position])
+            recorded = iceberg_range(
+                field.type,
+                lower=(file.lower_bounds or {}).get(number),
+                upper=(file.upper_bounds or {}).get(number),
+                nulls=(file.null_value_counts or {}).get(number),
+                rows=file.record_count,
+            )
+            ranges[url_of(file.file_path)] = within_partition(recorded, field.type, partition)
+        return ranges
 
     def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
         if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:

@@ -10,20 +10,24 @@ import io
 import json
 import zlib
 from collections.abc import Iterator, Sequence
-from decimal import Decimal
+from fractions import Fraction
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from jobrunner.encoding.arrow import number_column, numbers_of, text_scalar
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import InputSplit
 from jobrunner.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
 from jobrunner.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
+from jobrunner.formats.tabular.parquet_groups import RowGroups, open_parquet
+from jobrunner.formats.tabular.value_ranges import Bound, array_of_bounds
+from jobrunner.formats.tabular.widening import batch_of
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import shown_url
 
@@ -31,7 +35,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 _NAMES = b"names"
-_BATCH_ROWS = 1 << 16
+_BATCH_ROWS = 1 << 17
 _OPEN_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
 
 
@@ -46,6 +50,7 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
     listed_as: str = ""  # The path by which those files refer to this one.
+    groups: tuple[int, ...] | None = None  # If a filter rules out some row groups, the others. `bytes` is their size.
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -109,6 +114,15 @@ def stored_value(value: pa.Scalar) -> object:
     return value.as_py()
 
 
+def stored_bound(value: Any, kind: pa.DataType) -> Bound:
+    """Convert a `stored_value` to the way in which Arrow stores it."""
+    if not isinstance(value, str):
+        return cast(Bound, value)
+    if pa.types.is_decimal(kind):
+        return int(Fraction(value) * 10**kind.scale)
+    return value.encode()
+
+
 def pack_deletions(is_kept: npt.NDArray[np.bool_]) -> bytes:
     """Return a compressed bitmap of the deleted rows. Rows after its end are kept."""
     return zlib.compress(np.packbits(~is_kept).tobytes())
@@ -117,9 +131,12 @@ def pack_deletions(is_kept: npt.NDArray[np.bool_]) -> bytes:
 # --- in the submitter ------------------------------------------------------------------------------------------------
 
 
-def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iterator[InputSplit]:
+def plan_splits(
+    scan: Scan, name: str, split_bytes: int, tasks: int = 0, *, cuts_groups: bool = True
+) -> Iterator[InputSplit]:
     """Divide large files and combine small ones, into splits of `split_bytes` or else into about `tasks` splits.
 
+    With `tasks` and `cuts_groups`, several splits may share a row group, which each of them must decode.
     A split is named after its first file and `name`, the snapshot. Raises SpecError.
     """
     scan.check_decodable()
@@ -130,7 +147,9 @@ def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iter
         open_bytes = 0
 
     def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
-        own = _Split(Scan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=bool(tasks))
+        own = _Split(
+            Scan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=cuts_groups and tasks > 0
+        )
         data = msgspec.msgpack.encode(own)
         if len(files) > 1:
             more = f" and {len(files) - 1} more"
@@ -143,7 +162,10 @@ def plan_splits(scan: Scan, name: str, split_bytes: int, tasks: int = 0) -> Iter
     group: list[ScanFile] = []
     filled = 0
     for file in scan.files:
-        if group and filled + file.bytes > split_bytes:
+        added_bytes = file.bytes
+        if tasks:  # A split may then exceed its size by a little, rather than leave a file for an extra task.
+            added_bytes //= 2
+        if group and filled + added_bytes > split_bytes:
             yield split(group)
             group = []
             filled = 0
@@ -189,48 +211,64 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterato
     deleted = _deleted_rows(file)
     schema = pa.schema(map(_plain, fields))
     with _open(file.url) as stream:
-        source = pq.ParquetFile(stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
+        source = open_parquet(stream)
         footer = source.metadata
-        stored = list(source.schema_arrow)
         if file.records not in (0, footer.num_rows):
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
-        names = {}  # The file's name for each column that is read from it.
-        for field in fields:
-            if field.name not in file.constants and (number := _find(field, stored)) is not None:
-                names[field.name] = stored[number].name
+        names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
-        for row, batch in _batches(source, list(names.values()), split):
+        for row, batch in _batches(stream, source, list(names.values()), file, split):
             columns = []
             for field, kind in zip(fields, schema.types, strict=True):
                 if field.name in names:
                     columns.append(_conform(batch[names[field.name]], field))
                 else:
                     columns.append(_constant(constants.get(field.name), kind, len(batch)))
-            yield _without(pa.RecordBatch.from_arrays(columns, schema=schema), deleted, row)
+            yield _without(batch_of(columns, schema, rows=len(batch)), deleted, row)
 
 
-def _batches(source: pq.ParquetFile, columns: list[str], split: _Split) -> Iterator[tuple[int, pa.RecordBatch]]:
+def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
+    """Return a file's own name for each of the table's `fields` that is read from it. Raises ValueError."""
+    stored_fields = list(stored)
+    names = {}
+    for field in fields:
+        if field.name not in file.constants and (number := _find(field, stored_fields)) is not None:
+            names[field.name] = stored_fields[number].name
+    return names
+
+
+def _batches(
+    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], file: ScanFile, split: _Split
+) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
-    groups = source.metadata.num_row_groups
+    counts = [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
+    starts = [0, *accumulate(counts)]
     calendar = ParquetCalendar(source)
-    starts = [0, *accumulate(source.metadata.row_group(group).num_rows for group in range(groups))]
-    if split.cuts_groups and groups < split.shards:
+    reader = RowGroups(stream, source, columns)
+    for group, own in _own_rows(counts, file.groups or range(len(counts)), split):
+        row = 0
+        for batch in reader.read(group, _BATCH_ROWS):
+            start = max(row, own.start)
+            stop = min(row + len(batch), own.stop)
+            if start < stop:
+                yield starts[group] + start, calendar.restore(batch).slice(start - row, stop - start)
+            row += len(batch)
+            if row >= own.stop:
+                break
+
+
+def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _Split) -> Iterator[tuple[int, range]]:
+    """Divide the rows of some row groups among the shards. Yield the split's groups, each with its rows in them."""
+    starts = [0, *accumulate(counts[group] for group in groups)]
+    if split.cuts_groups and len(groups) < split.shards:
         first = starts[-1] * split.shard // split.shards
         end = starts[-1] * (split.shard + 1) // split.shards
     else:
-        first = starts[groups * split.shard // split.shards]
-        end = starts[groups * (split.shard + 1) // split.shards]
-    for group, row in enumerate(starts[:-1]):
-        if row >= end or starts[group + 1] <= first:
-            continue
-        for batch in source.iter_batches(_BATCH_ROWS, [group], columns, use_threads=False):
-            start = max(row, first)
-            stop = min(row + len(batch), end)
-            if start < stop:
-                yield start, calendar.restore(batch).slice(start - row, stop - start)
-            row += len(batch)
-            if row >= end:
-                break
+        first = starts[len(groups) * split.shard // split.shards]
+        end = starts[len(groups) * (split.shard + 1) // split.shards]
+    for group, start in zip(groups, starts, strict=False):
+        if own := range(max(0, first - start), min(counts[group], end - start)):
+            yield group, own
 
 
 def _open(url: str) -> Any:
@@ -248,8 +286,8 @@ def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
 
         with _open(url) as stream:
             for batch in pq.ParquetFile(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
-                is_own = pc.equal(batch["file_path"], file.listed_as)
-                positions.append(batch["pos"].filter(is_own).to_numpy())
+                is_own = pc.equal(batch["file_path"], text_scalar(file.listed_as))
+                positions.append(numbers_of(batch["pos"].filter(is_own)))
     return np.sort(np.concatenate(positions))
 
 
@@ -259,7 +297,9 @@ def _without(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_row: i
         return batch
     is_kept = np.ones(len(batch), bool)
     is_kept[deleted[start:end] - first_row] = False
-    return batch.filter(pa.array(is_kept))
+    if not batch.num_columns:
+        return batch.slice(0, int(is_kept.sum()))
+    return batch.take(number_column(np.flatnonzero(is_kept)))
 
 
 def _plain(field: pa.Field) -> pa.Field:
@@ -271,9 +311,9 @@ def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
         return pa.nulls(rows, kind)
     if isinstance(kind, pa.BaseExtensionType):
         return pa.ExtensionArray.from_storage(kind, _constant(value, kind.storage_type, rows))
-    if pa.types.is_decimal(kind):
-        value = Decimal(value)
-    return pa.repeat(pa.scalar(value, kind), rows)
+    if pa.types.is_fixed_size_binary(kind):
+        return _constant(value, pa.binary(), rows).cast(kind)
+    return pa.repeat(array_of_bounds([stored_bound(value, kind)], kind)[0], rows)
 
 
 def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:

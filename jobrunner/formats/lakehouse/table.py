@@ -17,7 +17,8 @@ from jobrunner.storage.urls import shown_url
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from jobrunner.formats.lakehouse.scan import Scan
+    from jobrunner.formats.lakehouse.scan import Scan, ScanFile
+    from jobrunner.formats.tabular.value_ranges import ValueRange
 
 Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions"]
@@ -114,10 +115,18 @@ class Snapshot(ABC):
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
     location: str  # The canonical URL of the table's directory.
     table_id: str  # It differs from that of an earlier table with the same name.
+    identity: object  # Snapshots of one table with equal identities have the same columns and rows.
 
     @abstractmethod
     def scan(self) -> Scan:
         """Return the files with the rows of this version."""
+
+    @abstractmethod
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        """Return what the table records about a column in the files of `scan`, by URL.
+
+        `field` is in the scan's `stored_schema`.
+        """
 
     @abstractmethod
     def layout(self, mode: Mode) -> Layout:

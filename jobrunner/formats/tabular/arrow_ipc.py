@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Literal
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.encoding import require_magic
-from jobrunner.formats.inputs import ByteRange, RecordReader
+from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.formats.lazy import pa, row_values
 from jobrunner.formats.outputs import (
     RecordWriter,
@@ -52,8 +52,11 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         return not head.startswith(_STREAM_MAGIC)
 
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return ArrowReader(stream, byte_range, self)
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return ArrowReader(stream, byte_range, self, wanted)
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        return ArrowReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
@@ -93,21 +96,31 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 class ArrowReader(ColumnarReader):
     """A reader of lists of dicts or record batches. `position` is an estimate of the current batch's offset."""
 
+    def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
+        schema = self._open(self._is_file(), None).schema
+        return schema, {field.name: VARIANT for field in schema if has_variant(field)}
+
+    def _is_file(self) -> bool:
+        self._stream.seek(0)
+        return self._stream.read(len(_FILE_MAGIC)) == _FILE_MAGIC
+
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
-        is_file = self._stream.read(len(_FILE_MAGIC)) == _FILE_MAGIC
+        is_file = self._is_file()
         if not is_file:
             if self._range.start:
                 return
             self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
             if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
                 raise self._invalid("the stream is truncated, or its writer was not closed")
-        schema = self._open(is_file, None).schema
+        schema, undecoded = self._stored_columns()
         names = schema.names
         if is_file and not self._range.start:
             self._check_single(self._described_bytes())
-        undecoded = {field.name: VARIANT for field in schema if has_variant(field)}
-        columns = self._options.select(self.file, names, undecoded)
-        source = self._open(is_file, [at for at, name in enumerate(names) if name in (columns or ())])
+        columns = self._options.select(self.file, names, undecoded, self._wanted)
+        included = columns
+        if columns == []:  # Only the number of rows is needed.
+            included = names[:1]
+        source = self._open(is_file, [at for at, name in enumerate(names) if name in (included or ())])
         batches = self._file_batches(source) if is_file else source
         for batch in batches:
             batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.

@@ -13,20 +13,21 @@ import io
 import json
 import struct
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, date, datetime, timedelta
 from functools import cached_property
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO, Literal, cast
 
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.extras import Extra
 from jobrunner.formats.encoding import require_magic
-from jobrunner.formats.inputs import ByteRange, RecordReader
+from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.formats.lazy import compression, pa, value_types
 from jobrunner.formats.markers import find_marker
 from jobrunner.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter, StoredPart, refuse_input_options
-from jobrunner.formats.tabular.avro_writer import AvroRowWriter, avro_schema
+from jobrunner.formats.tabular.avro_writer import AvroRowWriter, avro_schema, logical_type
 from jobrunner.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.tabular.columnar import VARIANT, ColumnFormat
 from jobrunner.formats.tabular.tables import TableFormat, open_pairs
@@ -63,13 +64,17 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     extension = ".avro"
     description = "Avro files"
     preload = ("fastavro",)
+    measured_bytes_max = 1 << 19  # Decoding is slow.
     required_extra = _EXTRA
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, MAGIC, what="an Avro file")
 
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return AvroReader(stream, byte_range, self)
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return AvroReader(stream, byte_range, self, wanted)
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        return AvroReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
@@ -117,7 +122,8 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
 class AvroReader(RecordReader):
     """A reader of one list of records per block. `position` refers to the current block."""
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Avro) -> None:
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Avro, wanted: pa.Schema | None = None) -> None:
+        self._wanted = wanted
         self._stream = stream
         self._range = byte_range
         self._options = options
@@ -128,26 +134,67 @@ class AvroReader(RecordReader):
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield non-empty lists of records. Raises InputChanged, BadInput, BadCompression, OSError."""
+        with self._data_errors():
+            yield from filter(None, self._read(self._stream))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield a batch for each block. The columns that are `wanted` have the types that the file declares."""
+        if self._wanted is None:
+            return super().batches()
+        return self._declared_batches(self._wanted.names)
+
+    def schema(self) -> pa.Schema:
+        """Return the result of `ColumnFormat.file_schema`."""
+        return self._options.selected_schema(self._range.file, *self._stored_columns(self._options.columns or None))
+
+    def _declared_batches(self, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        from jobrunner.formats.tabular.avro_types import batch_of_records
+
+        schema, _ = self._stored_columns(names)
+        self._stream.seek(0)
+        for records in self:
+            try:
+                batch = batch_of_records(records, schema)
+            except ValueError as error:
+                raise self._bad(str(error)) from error
+            yield batch
+
+    def _stored_columns(self, names: Sequence[str] | None) -> tuple[pa.Schema, dict[str, str]]:
+        """Return those of the named columns that the file has, or all for None, and the undecoded ones."""
+        from jobrunner.formats.tabular.avro_types import NoArrowType, arrow_schema
+
+        with self._data_errors():
+            declared = json.loads(self._read_metadata(self._stream)["avro.schema"])
+            try:
+                return arrow_schema(declared, names), _undecoded(declared["fields"])
+            except NoArrowType as error:
+                raise self._bad(str(error)) from error
+
+    @contextmanager
+    def _data_errors(self) -> Iterator[None]:
         from fastavro.schema import SchemaParseException
 
         try:
-            yield from filter(None, self._read(self._stream))
+            yield
         except (*_CORRUPT, SchemaParseException, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # A real I/O error. For corrupt data, Arrow's codecs raise OSError without an errno.
             raise self._bad(f"corrupt or truncated: {str(error) or 'unexpected end of file'}") from error
 
-    def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
+    def _read_metadata(self, file: BinaryIO) -> dict[str, bytes]:
         from fastavro import schemaless_reader
 
         if file.read(len(MAGIC)) != MAGIC:
             raise self._bad("not an Avro file")
-        metadata: Any = schemaless_reader(file, {"type": "map", "values": "bytes"})
+        return cast(dict[str, bytes], schemaless_reader(file, {"type": "map", "values": "bytes"}))
+
+    def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
+        metadata = self._read_metadata(file)
         marker = _read_bytes(file, _MARKER_BYTES)
         codec = metadata.get("avro.codec", b"null").decode()
         if codec not in _CODECS:
             raise self._bad(f"is compressed by {codec}, allowed: {', '.join(_CODECS)}")
-        decoder = _Decoder(metadata, self._range, self._options)
+        decoder = _Decoder(metadata, self._range, self._options, self._wanted)
         end = self._range.end
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
         if first is None:
@@ -188,7 +235,9 @@ class AvroReader(RecordReader):
 class _Decoder:
     """The decoder of one file's blocks."""
 
-    def __init__(self, metadata: dict[str, bytes], byte_range: ByteRange, options: Avro) -> None:
+    def __init__(
+        self, metadata: dict[str, bytes], byte_range: ByteRange, options: Avro, wanted: pa.Schema | None
+    ) -> None:
         import fastavro
 
         for kind in ("int", "long", "fixed"):
@@ -199,9 +248,7 @@ class _Decoder:
         fields = []
         if isinstance(self._schema, dict):
             fields = self._schema.get("fields", [])
-        variants: set[str] = set()
-        undecoded = {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
-        self._columns = options.select(byte_range.file, [field["name"] for field in fields], undecoded)
+        self._columns = options.select(byte_range.file, [field["name"] for field in fields], _undecoded(fields), wanted)
         converters = _converters(metadata, options)
         schema: Any = _rewritten(self._schema, converters)
         for number, field in enumerate(fields):
@@ -252,6 +299,11 @@ class _Decoder:
         return parse_schema(_rewritten(self._schema, None))
 
 
+def _undecoded(fields: list[dict[str, Any]]) -> dict[str, str]:
+    variants: set[str] = set()
+    return {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
+
+
 def _has_variant(schema: Any, known: set[str]) -> bool:
     """Return True if a type is or contains a VARIANT. `known` collects such named types for later fields."""
     if isinstance(schema, str):
@@ -263,14 +315,10 @@ def _has_variant(schema: Any, known: set[str]) -> bool:
         return False
     inner = [schema[key] for key in ("type", "items", "values") if key in schema]
     inner += [field["type"] for field in schema.get("fields", ())]
-    has_variant = _has_variant(inner, known) or _logical_type(schema) == "variant"
+    has_variant = _has_variant(inner, known) or logical_type(schema) == "variant"
     if has_variant and "name" in schema:
         known.add(schema["name"].rpartition(".")[2])
     return has_variant
-
-
-def _logical_type(schema: dict[str, Any]) -> str:
-    return str(schema.get("logicalType") or schema.get("spark.sql.catalyst.type")).partition(" ")[0]
 
 
 def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
@@ -296,7 +344,7 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
         result["fields"] = [
             {"name": one["name"], "type": _rewritten(one["type"], converters)} for one in schema["fields"]
         ]
-    logical = _logical_type(schema)
+    logical = logical_type(schema)
     if converters is None or (str(schema["type"]), logical) in converters:
         result.pop("logicalType", None)
         if converters and (convert := converters[schema["type"], logical]):

@@ -154,3 +154,8 @@ def _dict_of(pairs: list[tuple[str, object]], convert: Convert, path: str) -> di
     if len(result) < len(pairs):
         raise BadOutput(f"field {path!r}: a map has a key twice, which Avro cannot store")
     return result
+
+
+def logical_type(schema: dict[str, Any]) -> str:
+    """Return the annotation of a type, in Avro's spelling or in Spark's."""
+    return str(schema.get("logicalType") or schema.get("spark.sql.catalyst.type")).partition(" ")[0]

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, BinaryIO, ClassVar
+from contextlib import contextmanager
+from typing import Any, BinaryIO, ClassVar, cast
+
+import msgspec
 
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.encoding import HEAD_BYTES
 from jobrunner.formats.inputs import (
     ByteRange,
+    InputFormat,
     NoRows,
     ReadContext,
     RecordReader,
     SeekingFormat,
+    TableSize,
+    map_files,
+    open_range,
     refuse_files,
+    repeated_name,
     rows_of,
     sample_of,
 )
@@ -30,6 +39,7 @@ BATCH_ROWS = 1 << 17
 VARIANT = "VARIANT"
 _LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
 _TAIL_BYTES = 8
+_MEASURED_MEMORY_MAX = 64 << 20
 
 
 class ColumnFormat(SeekingFormat):
@@ -40,6 +50,7 @@ class ColumnFormat(SeekingFormat):
     head_bytes: ClassVar[int] = HEAD_BYTES
     magic: ClassVar[bytes] = b""  # Among the last bytes of a complete file.
     seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
+    measured_bytes_max: ClassVar[int] = 16 << 20  # `table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str
 
@@ -49,6 +60,57 @@ class ColumnFormat(SeekingFormat):
             raise SpecError(f"{name}: found nanoseconds {self.nanoseconds!r}, allowed: fail or drop")
         if not isinstance(self.columns, tuple | list) or not all(isinstance(column, str) for column in self.columns):
             raise SpecError(f"{name}: found columns {self.columns!r}, allowed: a list of names")
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return self.read_columns(stream, byte_range, None)
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        """Like `read`, but if `wanted` is given, for those of its columns that the file has."""
+        raise NotImplementedError
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        """Return the `selected_schema` of a file. Raises BadInput."""
+        raise NotImplementedError
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.formats.tabular.widening import united_schema
+
+        def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
+            with io.BufferedReader(cast(io.RawIOBase, open_input(file.url))) as stream:
+                return file.url, self.file_schema(stream, file)
+
+        return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Read small files, since their metadata does not tell how much they are compressed."""
+        if sum(file.bytes for file in files) > self.measured_bytes_max:
+            return None
+        format = self.with_columns(schema)
+        unpartitioned = msgspec.structs.replace(context, partitioned=False)
+        rows = 0
+        size = 0
+        for file in files:
+            for batch in open_range(format, ByteRange(file, 0, file.bytes, unpartitioned)).batches():
+                rows += len(batch)
+                size += batch.nbytes
+                if size > _MEASURED_MEMORY_MAX:
+                    return None
+        return TableSize(rows=rows, bytes=size)
+
+    def with_columns(self, schema: pa.Schema) -> SeekingFormat:
+        without_selection = msgspec.structs.replace(cast(Any, self), columns=())
+        return _SomeColumns(without_selection, bytes(schema.serialize()))
+
+    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+        """Return those of a file's columns that the options select, as they are read. Raises BadInput."""
+        fields = [field for field in stored if not self.columns or field.name in self.columns]
+        self._check_decodable(file, [field.name for field in fields], undecoded)
+        if repeated := repeated_name(fields):
+            fix = f"rename one, or omit both with {type(self).__name__}(columns=...)"
+            raise BadInput(f"{shown_url(file.url)}: has two columns named {repeated}; {fix}", url=file.url, offset=0)
+        if self.nanoseconds == "drop":
+            fields = [field.with_type(arrow.in_microseconds(field.type)) for field in fields]
+        return pa.schema(fields)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         types = file_column_types(file)
@@ -92,15 +154,19 @@ class ColumnFormat(SeekingFormat):
                 end = file.bytes - len(self.seam) - 1
             return find_marker(stream, self.seam, start=0, end=end) is not None
 
-    def select(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> list[str] | None:
+    def select(
+        self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str], wanted: pa.Schema | None
+    ) -> list[str] | None:
         """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column.
 
         `undecoded` has the columns that must not be read, and the type in each of which only the encoding is known.
+        For `wanted`, see `read_columns`.
         """
-        for name, type_name in undecoded.items():
-            if not self.columns or name in self.columns:
-                reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
-                raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
+        if wanted is not None:
+            present = [name for name in wanted.names if name in names]
+            self._check_decodable(file, present, undecoded)
+            return present
+        self._check_decodable(file, self.columns or names, undecoded)
         if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
             message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
             raise BadInput(message, url=file.url, offset=0)
@@ -108,10 +174,30 @@ class ColumnFormat(SeekingFormat):
             return None
         return [name for name in self.columns if name in names]
 
+    def _check_decodable(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> None:
+        for name, type_name in undecoded.items():
+            if name in names:
+                reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
+                raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
+
     def time_help(self) -> str:
         """Return the advice for a time that Python cannot represent."""
         name = type(self).__name__
         return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
+
+
+class _SomeColumns(msgspec.Struct, SeekingFormat, frozen=True):
+    """The result of `ColumnFormat.with_columns`."""
+
+    format: ColumnFormat
+    encoded_schema: bytes
+
+    @property
+    def underlying(self) -> InputFormat:
+        return self.format
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return self.format.read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
 
 
 class ColumnarReader(RecordReader):
@@ -120,7 +206,10 @@ class ColumnarReader(RecordReader):
     A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading.
     """
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat) -> None:
+    def __init__(
+        self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat, wanted: pa.Schema | None = None
+    ) -> None:
+        self._wanted = wanted
         self.file = byte_range.file
         self.url = byte_range.file.url
         self._stream = stream
@@ -143,6 +232,15 @@ class ColumnarReader(RecordReader):
         """Yield the record batches of the byte range, with at most `rows` rows each."""
         raise NotImplementedError
 
+    def schema(self) -> pa.Schema:
+        """Return the result of `ColumnFormat.file_schema`."""
+        with self._data_errors():
+            return self._options.selected_schema(self.file, *self._stored_columns())
+
+    def _stored_columns(self) -> tuple[pa.Schema, Mapping[str, str]]:
+        """Return all columns of the file as `_read` gives them, and those that are undecoded."""
+        raise NotImplementedError
+
     def _check_single(self, described_bytes: int) -> None:
         """Raise BadInput for concatenated files, given a lower bound on the size of the file that the footer describes.
 
@@ -154,8 +252,13 @@ class ColumnarReader(RecordReader):
             raise self._bad("holds several concatenated files, of which only one would be read; pass the originals")
 
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
-        try:
+        with self._data_errors():
             yield from map(self._dropped, filter(len, self._read(rows)))
+
+    @contextmanager
+    def _data_errors(self) -> Iterator[None]:
+        try:
+            yield
         except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
             if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno is not None):
                 raise  # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.

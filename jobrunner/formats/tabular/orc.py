@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.extras import Extra, install_command
 from jobrunner.formats.encoding import require_magic
-from jobrunner.formats.inputs import ByteRange, RecordReader
+from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.formats.lazy import arrow, np, pa, pc
 from jobrunner.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
@@ -61,8 +61,11 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")
 
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return OrcReader(stream, byte_range, self)
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return OrcReader(stream, byte_range, self, wanted)
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        return OrcReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
 
 class _Refused(Exception):
@@ -74,7 +77,8 @@ class OrcReader(ColumnarReader):
 
     _options: Orc
 
-    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+    def _open(self) -> tuple[OrcFooter, Any]:
+        """Return the footer and pyarrow's reader."""
         from pyarrow.orc import ORCFile
 
         if not hasattr(ORCFile, "iter_batches"):
@@ -87,14 +91,19 @@ class OrcReader(ColumnarReader):
             raise self._invalid(f"the file is truncated or corrupt: {error}") from error
         if not self._range.start:
             self._check_single(footer.described_bytes)
-        source = ORCFile(self._stream)
+        return footer, ORCFile(self._stream)
+
+    def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
+        footer, source = self._open()
+        values = _Values(footer, "UTC", self._options)
+        columns = zip(source.schema, footer.columns, strict=True)
+        fields = [field.with_type(values.restored_type(field.type, kind)) for field, kind in columns]
+        return pa.schema(fields), _undecoded(source.schema.names, footer)
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        footer, source = self._open()
         names = source.schema.names
-        undecoded = {
-            name: VARIANT
-            for name, column in zip(names, footer.columns, strict=True)
-            if any(kind.is_variant for kind in column.walk())
-        }
-        selected = self._options.select(self.file, names, undecoded)
+        selected = self._options.select(self.file, names, _undecoded(names, footer), self._wanted)
         columns = dict(enumerate(footer.columns))
         if selected is not None:
             columns = {at: columns[at] for at in map(names.index, selected)}
@@ -133,6 +142,11 @@ class OrcReader(ColumnarReader):
                 yield pa.RecordBatch.from_arrays(restored, [schema.field(at).name for at in columns])
             else:
                 yield batch  # It still has the number of rows.
+
+
+def _undecoded(names: list[str], footer: OrcFooter) -> dict[str, str]:
+    columns = zip(names, footer.columns, strict=True)
+    return {name: VARIANT for name, column in columns if any(kind.is_variant for kind in column.walk())}
 
 
 class _PyorcColumn:
@@ -215,6 +229,11 @@ class _Values:
             self._drop_nanoseconds()
         return seconds * 1_000_000 + nanoseconds // 1_000
 
+    def restored_type(self, stored: pa.DataType, kind: OrcType) -> pa.DataType:
+        """Return the type that `restore` gives to a column."""
+        without_bounds = _without_bounds(kind)  # Only a job that reads the column fails for its values.
+        return self.restore(pa.nulls(0, stored), without_bounds).type
+
     def restore(self, array: pa.Array, kind: OrcType) -> pa.Array:
         """Convert an array that has not been sliced."""
         if kind.children:
@@ -290,6 +309,10 @@ class _Values:
     def _drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
             raise _Refused(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
+
+
+def _without_bounds(kind: OrcType) -> OrcType:
+    return msgspec.structs.replace(kind, bounds=None, children=tuple(map(_without_bounds, kind.children)))
 
 
 def _overflows(kind: OrcType) -> bool:

@@ -8,11 +8,11 @@ parallel. Spark and Impala timestamps (INT96) are read as microseconds, because 
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, Literal
 
 from jobrunner.formats.encoding import require_magic
-from jobrunner.formats.inputs import ByteRange, RecordReader
+from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.formats.lazy import arrow, pa, pq
 from jobrunner.formats.outputs import (
     BadOutput,
@@ -24,6 +24,7 @@ from jobrunner.formats.outputs import (
 )
 from jobrunner.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
+from jobrunner.formats.tabular.parquet_groups import RowGroups, first_byte, open_parquet
 from jobrunner.formats.tabular.parquet_types import ParquetTypes
 from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, open_pairs, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
@@ -53,8 +54,13 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
 
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return ParquetReader(stream, byte_range, self)
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return ParquetReader(stream, byte_range, self, wanted)
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.formats.tabular.parquet_footers import Footers
+
+        return Footers(self, [file for file in files if file.bytes]).united_schema()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema)
@@ -135,37 +141,40 @@ class ParquetReader(ColumnarReader):
     """A reader of lists of dicts or record batches. `position` refers to the current row group."""
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
-        source = pq.ParquetFile(self._stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True)
+        source = open_parquet(self._stream)
         if not self._range.start:
             self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
         types = ParquetTypes(source)
-        columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded)
+        columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded, self._wanted)
         calendar = ParquetCalendar(source)
+        groups = RowGroups(self._stream, source, columns)
         for number in range(source.metadata.num_row_groups):
-            self._offset = _first_byte(source.metadata.row_group(number))
-            if self._range.start <= self._offset < self._range.end:
-                self._check_int96(self._stream, source, number)
+            self._offset = first_byte(source.metadata.row_group(number))
+            if self._is_own(self._offset):
+                self._check_int96(self._stream, source, number, groups.leaves)
                 try:
-                    for batch in source.iter_batches(rows, [number], columns, use_threads=False):
+                    for batch in groups.read(number, rows):
                         yield types.restore(calendar.restore(batch))
                 except UncertainTime as error:
                     raise self._bad(str(error)) from error
 
-    def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int) -> None:
+    def _is_own(self, offset: int) -> bool:
+        """Return True if the row group at an offset is in the byte range, and no filter has ruled it out."""
+        if not self._range.start <= offset < self._range.end:
+            return False
+        return not self.file.spans or any(start <= offset < end for start, end in self.file.spans)
+
+    def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, leaves: Sequence[int]) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
         if self._drops:
             return
-        leaves = (source.schema.column(leaf) for leaf in range(len(source.schema)))
-        names = [leaf.path for leaf in leaves if leaf.physical_type == "INT96" and self._wants(leaf.path)]
+        names = [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
         for name in names:
             exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
             coarse = source.read_row_group(number, [name], use_threads=False)
             if (_numbers(exact) != _numbers(coarse) * 1_000).any():  # Both overflow in the same way.
                 help = self._options.time_help()
                 raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {help}")
-
-    def _wants(self, path: str) -> bool:
-        return not self._options.columns or path.partition(".")[0] in self._options.columns
 
 
 def _numbers(table: pa.Table) -> arrow.Integers:
@@ -180,20 +189,9 @@ def _numbers(table: pa.Table) -> arrow.Integers:
     return numbers
 
 
-def _first_byte(group: pq.RowGroupMetaData) -> int:
-    """Return the file offset of a row group's first page."""
-    offsets = []
-    for number in range(group.num_columns):
-        column = group.column(number)
-        offsets.append(column.data_page_offset)
-        if column.has_dictionary_page:
-            offsets.append(column.dictionary_page_offset)
-    return min(offsets, default=0)
-
-
 def _data_end(metadata: pq.FileMetaData) -> int:
     """Return the file offset after the last row group. Page indexes and Bloom filters may follow it."""
     if not metadata.num_row_groups:
         return 0
     group = metadata.row_group(metadata.num_row_groups - 1)
-    return _first_byte(group) + sum(group.column(number).total_compressed_size for number in range(group.num_columns))
+    return first_byte(group) + sum(group.column(number).total_compressed_size for number in range(group.num_columns))

@@ -30,9 +30,13 @@ class ParquetCalendar:
         self._zone = metadata.get(b"org.apache.spark.timeZone", b"its time zone").decode(errors="replace")
         self._paths: set[_Path] = set()  # The values to convert, and the fields that contain them.
         if legacy := _legacy_types(metadata, source.metadata.created_by or ""):
-            for path, leaf in zip(_leaf_paths(list(source.schema_arrow)), source.schema, strict=True):
+            for path, leaf in zip(leaf_paths(list(source.schema_arrow)), source.schema, strict=True):
                 if _stored_type(leaf) in legacy:
                     self._paths.update(path[: end + 1] for end in range(len(path)))
+
+    def converts(self, column: str) -> bool:
+        """Return True if the stored numbers of a column, and so its statistics, may differ from its values."""
+        return (column,) in self._paths
 
     def restore(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Convert a batch with any of the file's columns. Raises UncertainTime."""
@@ -93,12 +97,12 @@ def _stored_type(leaf: pq.ColumnSchema) -> str:
     return str(logical.type)
 
 
-def _leaf_paths(fields: list[pa.Field], path: _Path = ()) -> Iterator[_Path]:
+def leaf_paths(fields: list[pa.Field], path: _Path = ()) -> Iterator[_Path]:
     """Yield a path for each of Parquet's columns, in their order."""
     for field in fields:
         kind = getattr(field.type, "storage_type", field.type)
         children = list(map(kind.field, range(kind.num_fields)))
         if children:
-            yield from _leaf_paths(children, (*path, field.name))
+            yield from leaf_paths(children, (*path, field.name))
         else:
             yield (*path, field.name)

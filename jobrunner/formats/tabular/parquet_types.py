@@ -27,6 +27,7 @@ _ANNOTATION = re.compile(r" \((Variant|Interval)(?:\(\d*\))?\)(?: \{|;)$", re.MU
 class ParquetTypes:
     """The declared types of a file's columns.
 
+    schema:    All columns, with those types.
     undecoded: The columns that contain a type which cannot be restored, and the name of that type.
     """
 
@@ -41,6 +42,7 @@ class ParquetTypes:
                 self.undecoded[field.name] = VARIANT
             elif restored.type != field.type and schema.names.count(field.name) == 1:
                 self._restored[field.name] = restored.type
+        self.schema = pa.schema([field.with_type(self._restored.get(field.name, field.type)) for field in schema])
 
     def restore(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Give the declared types to a batch with any of the file's columns, without copying."""

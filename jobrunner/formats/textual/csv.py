@@ -22,6 +22,7 @@ from jobrunner.formats.inputs import (
     ByteRange,
     ReadContext,
     RecordReader,
+    TableSize,
 )
 from jobrunner.formats.lazy import arrow, pa, pa_csv, pc, row_values, value_types
 from jobrunner.formats.outputs import (
@@ -103,7 +104,7 @@ class Csv(CsvOptions, frozen=True):
         LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=ENDLESS))
         return infer_schema(self, files, context)
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> tuple[int, int] | None:
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         line_ends = partial(self.count_line_ends, before=b"")
         return text_table_size(files, schema, encoding=self.encoding or context.encoding, rows_max=line_ends)
 

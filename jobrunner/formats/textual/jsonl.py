@@ -16,7 +16,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.encoding import ENDLESS, recognise
-from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader, path_value, rows_of, wrongly_split
+from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader, TableSize, path_value, rows_of, wrongly_split
 from jobrunner.formats.lazy import arrow, json_columns, np, pa, row_values, value_batches, value_texts, value_types
 from jobrunner.formats.outputs import (
     BadOutput,
@@ -95,7 +95,7 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         return load_schema(self.schema)
 
-    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> tuple[int, int] | None:
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         encoding = self.encoding or context.encoding
         return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
 

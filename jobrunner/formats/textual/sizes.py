@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from jobrunner.formats.encoding import open_text
+from jobrunner.formats.inputs import TableSize
 from jobrunner.formats.lazy import pa
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.filesystem import open_input, read_exactly
@@ -18,7 +19,7 @@ _UTF8_GROWTH_MAX = 3  # A byte of another encoding, or an undecodable one, becom
 
 def text_table_size(
     files: Sequence[InputFile], schema: pa.Schema, *, encoding: str, rows_max: Callable[[bytes], int]
-) -> tuple[int, int] | None:
+) -> TableSize | None:
     """Return upper bounds for the rows and for the bytes of these columns, or None if the files are large.
 
     `rows_max` bounds the number of rows that end in a block of text. Raises BadCompression or OSError.
@@ -45,7 +46,7 @@ def text_table_size(
     slot_bytes = sum(_slot_bytes(field.type, count=rows, text_bytes=text_bytes) for field in schema)
     if all(pa.types.is_primitive(field.type) for field in schema):
         return rows, slot_bytes
-    return rows, slot_bytes + text_bytes
+    return TableSize(rows=rows, bytes=slot_bytes + text_bytes)
 
 
 def _utf8_bytes_max(block: bytes) -> int:
