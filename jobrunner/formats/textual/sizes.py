@@ -45,7 +45,7 @@ def text_table_size(
                 block = read_exactly(text.file, _BLOCK_BYTES)
     slot_bytes = sum(_slot_bytes(field.type, count=rows, text_bytes=text_bytes) for field in schema)
     if all(pa.types.is_primitive(field.type) for field in schema):
-        return rows, slot_bytes
+        return TableSize(rows, slot_bytes)
     return TableSize(rows=rows, bytes=slot_bytes + text_bytes)
 
 

@@ -1,0 +1,115 @@
+"""A table as text for a terminal, for `show()` and `jobrunner head`.
+
+id     name    price
+int64  string  decimal128(10, 2)
+-----  ------  -----------------
+    1  tea                  2.50
+"""
+
+import shutil
+import unicodedata
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
+
+import pyarrow as pa
+
+from jobrunner.encoding.arrow import NoPythonValue, python_values
+
+_GAP = "  "
+_VALUE_WIDTH_MAX = 40
+_DEFAULT_SIZE = (120, 24)  # If the output is no terminal.
+_CUT = "..."
+
+
+def format_table(table: pa.Table, *, width: int = 0) -> str:
+    """Return the names, the types and all rows of a table, without a final line break.
+
+    No line is wider than `width`, by default that of the terminal: long values are cut, and columns that do not fit
+    continue in another block below. Characters that a terminal would not show as they are, are escaped.
+    """
+    if not table.num_columns:
+        return f"(no columns; rows: {len(table)})"
+    width = width or shutil.get_terminal_size(_DEFAULT_SIZE).columns
+    value_width = max(_VALUE_WIDTH_MAX, (width + len(_GAP)) // table.num_columns - len(_GAP))
+    columns = []
+    for field, column in zip(table.schema, table.columns, strict=True):
+        columns.append(_column_lines(field, column, width=width, value_width=min(width, value_width)))
+    blocks = []
+    for block in _blocks(columns, width):
+        blocks.append("\n".join(_GAP.join(cells).rstrip() for cells in zip(*block, strict=True)))
+    return "\n\n".join(blocks)
+
+
+def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value_width: int) -> list[str]:
+    """Return the lines of one column, which are equally wide."""
+    heading = [_fitted(field.name, width), _fitted(str(field.type), width)]
+    cells = [_fitted(text, value_width) for text in _texts(column)]
+    own_width = max(map(_width, [*heading, *cells]))
+    lines = [text + _padding(text, own_width) for text in heading]
+    lines.append("-" * own_width)
+    kind = field.type
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+        return lines + [_padding(text, own_width) + text for text in cells]
+    return lines + [text + _padding(text, own_width) for text in cells]
+
+
+def _blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]]]:
+    block: list[list[str]] = []
+    used = 0
+    for lines in columns:
+        own_width = _width(lines[0])
+        if block and used + own_width > width:
+            yield block
+            block = []
+            used = 0
+        block.append(lines)
+        used += own_width + len(_GAP)
+    yield block
+
+
+def _texts(column: pa.ChunkedArray) -> list[str]:
+    with suppress(NoPythonValue):
+        return list(map(_text, python_values(column)))
+    return [_cell_text(column.slice(row, 1)) for row in range(len(column))]
+
+
+def _cell_text(cell: pa.ChunkedArray) -> str:
+    """Let Arrow print a value that Python cannot hold, such as a time with nanoseconds."""
+    with suppress(NoPythonValue):
+        return _text(python_values(cell)[0])
+    with suppress(pa.ArrowException):
+        return str(cell.cast(pa.string())[0].as_py())
+    printed = " ".join(cell.combine_chunks().to_string().split())
+    return printed.removeprefix("[ ").removesuffix(" ]")
+
+
+def _text(value: object) -> str:
+    if isinstance(value, Decimal):
+        return f"{value:f}"
+    return str(value)
+
+
+def _fitted(text: str, width: int) -> str:
+    """Escape a text, and cut it to a width."""
+    characters = [one if one.isprintable() else ascii(one)[1:-1] for one in text[: 2 * width + 1]]
+    if len(characters) == len(text) and _width("".join(characters)) <= width:
+        return "".join(characters)
+    kept = ""
+    for character in characters:
+        if _width(kept + character) > width - len(_CUT):
+            break
+        kept += character
+    return kept + _CUT
+
+
+def _padding(text: str, width: int) -> str:
+    return " " * (width - _width(text))
+
+
+def _width(text: str) -> int:
+    """Return the number of a terminal's cells that printable text takes."""
+    if text.isascii():
+        return len(text)
+    wide = sum(unicodedata.east_asian_width(one) in ("W", "F") for one in text)
+    return len(text) + wide - sum(bool(unicodedata.combining(one)) for one in text)
